@@ -188,6 +188,7 @@ class Options:
             if float in allowed_types:  # all of these are seconds
                 value = as_seconds(value)
                 object.__setattr__(self, field.name, value)
+            # A bool is an int to `isinstance`, but is not accepted as a number.
             if not isinstance(value, allowed_types) or (isinstance(value, bool) and bool not in allowed_types):
                 raise ValueError(f"Options({field.name}={brief(value)}): expected {field.type}")
             may_be_zero = field.name in MAY_BE_ZERO

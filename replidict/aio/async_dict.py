@@ -723,7 +723,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
             answers = Answers() if core.copy.prefixes is not None else None
             is_caught_up = is_current(core.copy)  # whether the copy includes every write from before this call
             assignments = Assignments() if writeback else None
-            while True:
+            while True:  # each round runs the function, commits its writes, and after a conflict waits to retry
                 with Body(core, writeback, answers, assignments=assignments) as body:
                     try:
                         returned = function(body.transaction, *args)
@@ -735,7 +735,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
                         if body.may_be_stale():
                             await self._driver.run(body.catch_up, tries.seconds())
                         raise
-                    if body.must_catch_up(is_caught_up):
+                    if body.must_catch_up(is_caught_up):  # no commit will check the reads, so check them here
                         await self._driver.run(body.catch_up, tries.seconds())
                         is_caught_up = True
                         body.check()
@@ -758,7 +758,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
                 body.error = None  # breaks a reference cycle through the error's traceback
                 if answers is not None:
                     answers = Answers()  # the old answers may be stale
-                await waiter.run(tries.again(conflicting_keys, body))
+                await waiter.run(tries.again(conflicting_keys, body))  # raises if no attempt or time is left
 
     # -- streams and queues --------------------------------------------------------------------------------------------
 

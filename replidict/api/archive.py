@@ -215,6 +215,7 @@ def revert(core: DictCore[Any, Any], past: Past, dry_run: bool, seconds: float) 
     """Do the work of `ReplicatedDict.revert`."""
     plan = reverting(core, past)
     counts = core.run(plan.compare, seconds)
+    # Warn only if the revert destroys something, since the archive may have been given by mistake.
     if (counts.changed or counts.deleted) and is_foreign(core, past, plan.revision):
         logger.warning(
             "%s belongs to another cluster, and reverting to it overwrites %s and deletes %d. If that is a "

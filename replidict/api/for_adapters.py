@@ -35,7 +35,7 @@ from replidict.fsm.access.rights import outermost as outermost
 from replidict.fsm.access.rights import redacted as redacted
 from replidict.fsm.key_range import common_prefix as common_prefix
 from replidict.fsm.outcomes import Item
-from replidict.local_copy.calls import Prepared
+from replidict.local_copy.calls import FIELD_OVERHEAD, Prepared
 from replidict.local_copy.leases import do_nothing, milliseconds
 from replidict.local_copy.proposals import Write
 from replidict.local_copy.waiting import Steps, Waiter
@@ -402,11 +402,13 @@ class BlindWrite:
         result = core.run(Waiter.write, _prepared(cmd.Transact(checks, writes)), core.timeout)
         if isinstance(result, bytes):  # the key that could not be incremented
             raise TypeError(f"{core.keyspace.decode(result)!r} should be a counter, but has another value: delete it")
+        # After a conflict, the result is a list of keys.
         return result if isinstance(result, int) else None
 
 
 def _prepared(operation: cmd.Transact) -> Prepared:
-    return Prepared(operation, sum(len(each) + 16 for each in (*operation.named_keys(), *operation.stored_values())))
+    fields = (*operation.named_keys(), *operation.stored_values())
+    return Prepared(operation, sum(len(each) + FIELD_OVERHEAD for each in fields))
 
 
 def announce(d: ReplicatedDict[str, Any], key: str, value: Any, wait: bool) -> None:

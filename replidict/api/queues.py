@@ -22,7 +22,7 @@ from replidict.api.workers import GRACE, BeforeDone, Worker
 from replidict.calls.arguments import number_of, seconds_of, text_of, ttl_of
 from replidict.calls.entries import STATES, check_state
 from replidict.calls.job_errors import error_text
-from replidict.calls.queues import adopting, change_job, check_priority, destroy
+from replidict.calls.queues import change_job, check_priority, destroy, ensure_stream_or_queue
 from replidict.errors import (
     DecodingError,
     DictFull,
@@ -37,7 +37,7 @@ from replidict.errors import (
 from replidict.fsm import commands as cmd
 from replidict.fsm.queues import ERROR_MAX, JobState, key_of
 from replidict.fsm.queues import GIVEN_BACK as NO_REASON
-from replidict.local_copy.calls import Prepared, rounded, why_unanswered
+from replidict.local_copy.calls import JOB_OVERHEAD, Prepared, rounded, why_unanswered
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.jobs import (
     DONE,
@@ -589,8 +589,8 @@ class BaseQueue(Unpicklable, Generic[V]):
     ) -> Steps[int]:
         seconds = self._core.seconds(timeout)
         put = self._putting(value, priority, delay, unique)
-        yield from adopting(waiter, self._prefix, True, seconds)  # creates the queue if it is new
-        number = yield from waiter.write(Prepared(put, len(put.value) + len(unique or "") + 64), seconds)
+        yield from ensure_stream_or_queue(waiter, self._prefix, jobs=True, seconds=seconds)
+        number = yield from waiter.write(Prepared(put, len(put.value) + len(unique or "") + JOB_OVERHEAD), seconds)
         assert isinstance(number, int)
         return number
 
@@ -629,7 +629,7 @@ class BaseQueue(Unpicklable, Generic[V]):
         if queued_request is None and self._prefix not in core.copy.known_series:
             # Create the queue first. Even a call with a very short timeout gets a second for that.
             create_timeout = core.timeout if seconds is None else min(seconds + 1.0, core.timeout)
-            yield from adopting(waiter, self._prefix, jobs=True, seconds=create_timeout)
+            yield from ensure_stream_or_queue(waiter, self._prefix, jobs=True, seconds=create_timeout)
         held = yield from acquire(waiter, core, self._spec, seconds, wait, queued_request=queued_request)
         if held is None:
             raise nothing_taken(core.copy, self._prefix, seconds)

@@ -205,6 +205,7 @@ class _Keeper:
         self._updates_in_flight = update_count
 
         def answered() -> None:
+            """Handle the outcome of the write: answer its callers, or leave them waiting if it will be repeated."""
             self._writing = False
             try:
                 result = result_of(write)
@@ -242,6 +243,7 @@ class _Keeper:
         elif not has_newer_value:
             self._latest_put = self._stored_put
         self._finish(error, update_count)
+        # Write again if a newer value is waiting, or if the lease was lost (`why` is then set).
         if has_newer_value or (self._lease is not None and self._lease.why):
             self._advance_soon()
 

@@ -1611,9 +1611,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             core.await_confirmation(tries.seconds())
             is_caught_up = is_current(core.copy)  # whether the copy includes all writes completed before this call
             assignments = Assignments() if writeback else None
-            while True:
+            while True:  # each round runs the function, commits its writes, and after a conflict waits to retry
                 body = Body(core, writeback, seconds=core.seconds(timeout), assignments=assignments)
-                with tries.note(body):
+                with tries.note(body):  # enters `body`, which suppresses an error if the function has read stale data
                     try:
                         result = function(body.transaction, *args)
                         check_has_run(result, "transact", "use `await d.aio.transact(...)`")
@@ -1624,7 +1624,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
                         if body.may_be_stale():
                             core.run(body.catch_up, tries.seconds())
                         raise
-                    if body.must_catch_up(is_caught_up):
+                    if body.must_catch_up(is_caught_up):  # no commit will check the reads, so check them here
                         core.run(body.catch_up, tries.seconds())
                         is_caught_up = True
                         body.check()
@@ -1637,7 +1637,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
                 else:
                     conflicting_keys = tuple(body.changed)
                 body.error = None  # breaks a reference cycle through the error's traceback
-                waiter.run(tries.again(conflicting_keys, body))
+                waiter.run(tries.again(conflicting_keys, body))  # raises if no attempt or time is left
 
     # -- watches, streams and queues -----------------------------------------------------------------------------------
 

@@ -1,4 +1,7 @@
-"""`Stream` is a numbered history of values. `ReplicatedDict.stream` returns one."""
+"""`Stream` is a numbered history of values. `ReplicatedDict.stream` returns one.
+
+A `Series` holds the numbering of one stream, such as the numbers of its oldest and newest entries.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from replidict.api.transaction import Transaction, state_of, warn_if_in_body
 from replidict.api.watch import BlockingIterator, Reader, wait_for_node
 from replidict.calls.arguments import number_of, text_of
 from replidict.calls.entries import entries_of, last_of, length_of, series_of
-from replidict.calls.queues import adopting, destroy
+from replidict.calls.queues import destroy, ensure_stream_or_queue
 from replidict.errors import HistoryLost, brief
 from replidict.fsm import commands as cmd
 from replidict.fsm.outcomes import Item
@@ -125,7 +128,7 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         while True:
             try:
                 self.cursor.restart(self.cursor.history.newest)
-                # The history may already contain changes after `newest`. The cursor is armed once it has read them all.
+                # The history may already contain changes after `newest`. The cursor wakes only after it has read them.
                 while (batch := self.cursor.read()) is not None:
                     self.cursor.passed(batch)
                 return
@@ -282,6 +285,7 @@ class RemoteEntryReader(EntryReader[V]):
         self._check_reached()
         is_past_full_page = len(self._rows) == PAGE and key_of(self.prefix, self.position) == next(reversed(self._rows))
         entry = None if is_past_full_page else self._next()
+        # There may be more to read: the page was full, or the stream has changed since it was read.
         if entry is None and (is_past_full_page or self._has_changed()):
             self._fetch()
         return entry
@@ -386,7 +390,7 @@ class BaseStream(Unpicklable, Generic[V]):
     def _append(self, waiter: Waiter, value: V, timeout: Seconds | None) -> Steps[int]:
         seconds = self._core.seconds(timeout)
         data = self._core.codec.encode(value)
-        yield from adopting(waiter, self._prefix, False, seconds)
+        yield from ensure_stream_or_queue(waiter, self._prefix, jobs=False, seconds=seconds)
         append = Prepared(cmd.Append(self._prefix, data, self._keep), len(self._prefix) + len(data))
         number = yield from waiter.write(append, seconds)
         assert isinstance(number, int)

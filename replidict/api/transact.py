@@ -293,6 +293,7 @@ class Attempts:
         if is_last:
             raise self._final_conflict(keys)
         turns = self._get_turns()
+        # Ask for locks after repeated conflicts, or at once if other transactions already queue for these keys.
         if turns is not None and (self._runs >= LOSSES or turns.locked(keys) is not None):
             turns.want(keys, body.state.reads)
         self._runs += 1

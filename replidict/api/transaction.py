@@ -31,7 +31,7 @@ from replidict.api.views import Items, Keys, Values, Versioned, versioned_of
 from replidict.calls.arguments import at_key, check_no_pairs, keys_of, pairs_of, ttl_of, warn_of_options
 from replidict.calls.keyspace import Keyspace, warn_of_key, warn_of_missing_separator
 from replidict.calls.operations import PLAIN, Modifiers, added, fenced, increment_of, with_sums, write_if_unchanged
-from replidict.calls.queues import adopting
+from replidict.calls.queues import ensure_stream_or_queue
 from replidict.calls.read_set import ReadSet
 from replidict.calls.remote_read_set import RemoteReadSet
 from replidict.calls.value_codec import Typing, ValueCodec
@@ -161,7 +161,8 @@ class OwnWrites(dict[Hashable, KeyWrites]):
             if stored_count == limit:
                 break
             page[key] = self[key]
-            stored_count += self[key].value is not None
+            if self[key].value is not None:
+                stored_count += 1
         return page
 
     def count(self, reads: ReadSet) -> int:
@@ -445,12 +446,13 @@ class TransactionState:
         reads = self.reads
         has_writes = self.has_writes
         try:
+            # A conflict that this process can already see needs no round trip to the leader.
             if reads.changed is not None or (has_writes and reads.stale()):
                 raise conflict(reads.changed or [])
             if has_writes:
                 is_queue = {each.prefix: isinstance(each, cmd.PutJob) for each in self.entries}
                 for prefix in is_queue:  # create the queues and streams that don't exist yet
-                    yield from adopting(waiter, prefix, is_queue[prefix], seconds)
+                    yield from ensure_stream_or_queue(waiter, prefix, is_queue[prefix], seconds)
                 before_send(self)
                 self.revision = yield from self.command().send(waiter, seconds, fence)
             else:

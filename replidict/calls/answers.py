@@ -1,5 +1,8 @@
 """Answers queries (see `messages.queries`). A copy that has all keys answers them itself. A partial copy sends them to
-its node, which uses the same functions."""
+its node, which uses the same functions.
+
+A *series* is a stream or a queue: the numbered entries under one prefix.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Reads the entries of streams and the jobs of queues, from a copy that has them."""
+"""Reads the entries of streams and the jobs of queues, from a copy that has them.
+
+A *series* is a stream or a queue: the numbered entries under one prefix.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +45,8 @@ def series_of(copy: DictCopy, prefix: str) -> Series | None:
 
 
 def last_of(copy: DictCopy, prefix: str) -> int:
-    """Return the number of the newest entry, or 0 if there is none. Imported entries count even before `adopting` has
-    turned them into a stream."""
+    """Return the number of the newest entry, or 0 if there is none. Imported entries count even before
+    `ensure_stream_or_queue` has turned them into a stream."""
     series = series_of(copy, prefix)
     return max((number for number, _, _ in entries_of(copy, prefix)), default=0) if series is None else series.last
 
@@ -58,7 +61,7 @@ def check_kind(copy: DictCopy, prefix: str, jobs: bool) -> None:
 
 def counts_of(copy: DictCopy, prefix: str) -> tuple[int, int, int, int]:
     """Return how many jobs of a queue are in each of the `STATES`. Imported entries count as waiting even before
-    `adopting` has turned them into a queue."""
+    `ensure_stream_or_queue` has turned them into a queue."""
     machine = copy.machine
     for _ in range(PAUSES):
         settled = machine.settled

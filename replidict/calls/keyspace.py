@@ -137,6 +137,7 @@ class Keyspace:
     def peek(self, key: Hashable) -> bytes | None:
         """Return a key's encoded value without blocking, or None if the key is absent or the copy isn't readable. For
         a key that is not copied, the value may be outdated or unknown. This doesn't count as a read of the program."""
+        # A sub-dict has only str keys.
         if not self._copy.is_readable or (self.prefix and not isinstance(key, str)):
             return None
         if (item := self.machine.peek(self.full_key(key))) is not None:
@@ -177,6 +178,7 @@ class Keyspace:
 
     def query_for(self, key: object) -> Find | None:
         """Return the query for a key that is not copied. Returns None if `map` knows whether the key exists."""
+        # A full copy has every key, and a sub-dict has only str keys.
         if self._copy.prefixes is None or (self.prefix and not isinstance(key, str)):
             return None
         full_key = self.full_key(key)

@@ -202,6 +202,7 @@ def _changes(uses: tuple[_Use, ...], value: Any) -> bool:
         elif kind == "method":
             candidates = [part for part in candidates if isinstance(part, CONTAINERS)]
             is_discarded = uses[position + 1 :] == (_Use("discard"),)
+            # A method such as `pop` also reads, so it counts only if its result is discarded.
             if name in MUTATORS or (name in MUTATORS_WITH_RESULT and is_discarded):
                 return bool(candidates)
             if name == "setdefault":

@@ -125,6 +125,7 @@ def write_if_unchanged(
                     "try again"
                 )
         result = yield from waiter.write(write or no_op, seconds_left)
+        # A revision or True means success. False needs its own test, because a bool is an int.
         has_succeeded = isinstance(result, int) and result is not False
         if write is not None and has_succeeded:
             return result, answer
@@ -505,6 +506,7 @@ class Operations(Generic[K, V]):
         if revision is not None and self._values.warns_of_unknown:
             self._values.over(self._keyspace.peek(key), data, key, value)  # for its warning
         result = yield from waiter.write(modifiers.if_at(encoded, revision, data), seconds)
+        # The result is a revision only if the value was stored.
         if revision is None and isinstance(result, int):
             self._values.over(None, data, key, value)  # for its warning
         return result if isinstance(result, int) else None
@@ -533,6 +535,7 @@ class Operations(Generic[K, V]):
         # No key has this revision, so nothing is written. Unlike `NOTHING`, it fails if the lock or the lease is lost.
         no_op = Prepared(modifiers.on(cmd.Replace(encoded, b"", NO_REVISION)), len(encoded))
         result, _ = yield from write_if_unchanged(waiter, look, no_op, f"the value of {brief(key)}", seconds)
+        # The result is a revision only if the value was stored.
         return result if isinstance(result, int) else None
 
     def delete(self, waiter: Waiter, key: K, revision: int, seconds: float) -> Steps[bool]:
@@ -688,6 +691,7 @@ class Operations(Generic[K, V]):
         """Store values as one command, and keep the unknown fields of the values that they replace."""
 
         def look() -> Steps[tuple[Prepared, None]]:
+            """Read the current values, and return a transaction that stores the merged ones if those are unchanged."""
             items = yield from self._keyspace.finding(waiter, [encoded for encoded, _ in pairs], seconds)
             checks = []
             writes = list[cmd.Write]()
@@ -699,10 +703,11 @@ class Operations(Generic[K, V]):
                 checks.append((encoded, _revision_in(item)))
                 writes.append(modifiers.storing(encoded, merged))
                 size += 2 * len(encoded) + len(merged) + CHECKED_BYTES + EXPIRING_BYTES
-            if len(pairs) > 1 and size > self._options.max_command_bytes + self._options.max_value_bytes:
+            max_bytes = self._options.max_command_bytes + self._options.max_value_bytes
+            if len(pairs) > 1 and size > max_bytes:
                 raise EncodingError(
-                    f"with the unknown fields that they keep, these {len(pairs):,} values have {size:,} bytes, which "
-                    "is too much for one command: store fewer at a time"
+                    f"these {len(pairs):,} values have {size:,} bytes, including their stored unknown fields. That "
+                    f"is too much for one command (at most {max_bytes:,}): store fewer at a time"
                 )
             return Prepared(fenced(cmd.Transact(checks, writes), modifiers.fence), size), None
 

@@ -34,7 +34,7 @@ from math import inf
 from typing import Any
 
 from replidict.calls.job_errors import error_text
-from replidict.calls.queues import adopting
+from replidict.calls.queues import ensure_stream_or_queue
 from replidict.calls.value_codec import ValueCodec
 from replidict.errors import LeaseLost, ReplidictError, TooManyQueues, TooManyRequests, raise_copy
 from replidict.fsm import commands as cmd
@@ -149,7 +149,7 @@ class Prefetcher:
 
     def subscribe(self, prefix: str) -> None:
         """Begin to take the jobs of a queue."""
-        run(self._copy, adopting, prefix, True, self._timeout)
+        run(self._copy, ensure_stream_or_queue, prefix, True, self._timeout)
         with self._lock:
             self._queues.setdefault(prefix, _Subscription(JobSpec(prefix, self._ttl)))
             if not self._has_thread:
@@ -263,7 +263,7 @@ class Prefetcher:
 
     def _take_one(self, waiter: Waiter, spec: JobSpec) -> Steps[Prefetched | None]:
         """Request one job, and wait for the answer. Returns None if the queue has no job."""
-        yield from adopting(waiter, spec.name, jobs=True, seconds=self._timeout)
+        yield from ensure_stream_or_queue(waiter, spec.name, jobs=True, seconds=self._timeout)
         request = self._new_request(spec)
         answer = Pending(waiter)
         on_change = request.woken
@@ -397,6 +397,7 @@ class Prefetcher:
         if self._error is not None or time.monotonic() < self._paused_until:
             return []
         queues = [queue for queue in self._queues.values() if queue.last is None]
+        # Ranks matter only if several queues compete.
         if not queues or (len(queues) == 1 and not self._other_has_backlog(queues[0])):
             return queues
         best = self._best_rank()

@@ -8,12 +8,12 @@ from replidict.fsm import commands as cmd
 from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.fsm.queues import PRIORITY_MAX, key_of, number_in
 from replidict.fsm.values.codec import decode_key, encode_key
-from replidict.local_copy.calls import Prepared, why_unanswered
+from replidict.local_copy.calls import FIELD_OVERHEAD, Prepared, why_unanswered
 from replidict.local_copy.waiting import Steps, Waiter
 from replidict.messages.queries import Find, Pairs, ReadEntries, pack_text
 
 
-def adopting(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[None]:
+def ensure_stream_or_queue(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[None]:
     """Create a queue under a prefix if `jobs` is True, otherwise a stream. Existing entries, such as imported ones,
     become part of it. Does nothing if the prefix already has a stream or queue."""
     copy = waiter.copy
@@ -29,9 +29,9 @@ def adopting(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[N
         yield from _until_readable(waiter, seconds)
         first_page = yield from before_write(waiter, Pairs(pack_text(prefix), limit=1, values=False), seconds)
         empty_at = 0 if first_page.rows else first_page.revision  # a revision at which the prefix had no keys, or 0
-        adopt = Prepared(cmd.AdoptEntries(prefix, jobs, empty_at), len(prefix) + 16)
+        creation = Prepared(cmd.AdoptEntries(prefix, jobs, empty_at), len(prefix) + FIELD_OVERHEAD)
         try:
-            yield from waiter.write(adopt, seconds)
+            yield from waiter.write(creation, seconds)
         except StorageError:  # it may be an `OutcomeUnknown`, too
             raise
         except OutcomeUnknown:
@@ -57,8 +57,8 @@ def change_job(waiter: Waiter, operation: cmd.RetryJob | cmd.CancelJob, seconds:
     yield from _until_readable(waiter, seconds)
     answer = yield from before_write(waiter, Find([encode_key(key_of(prefix, operation.number))]), seconds)
     if answer.rows:  # a mistyped prefix must not create a queue
-        yield from adopting(waiter, prefix, jobs=True, seconds=seconds)
-    return (yield from waiter.write(Prepared(operation, len(prefix) + 16), seconds)) is True
+        yield from ensure_stream_or_queue(waiter, prefix, jobs=True, seconds=seconds)
+    return (yield from waiter.write(Prepared(operation, len(prefix) + FIELD_OVERHEAD), seconds)) is True
 
 
 def destroy(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[None]:

@@ -336,23 +336,25 @@ class ReadSet:
         Comparing many reads can take longer than the pauses of a busy writer, so the last attempt uses copies.
         """
         machine = self._machine
-        is_quick = len(self._seen) <= FEW_KEYS and not self.ranges
+        is_quick = len(self._seen) <= FEW_KEYS and not self.ranges  # if not, compare only the keys written since
         compared_up_to = self.revision
         for _ in itertools.count() if is_quick else range(TRIES):  # repeat until no entry was applied meanwhile
-            settled = machine.settled
+            settled = machine.settled  # the last revision whose changes are complete
             revision = machine.revision
-            readable = machine.readable
-            changed = None
+            readable = machine.readable  # the map that readers see; a large change replaces it
+            changed = None  # the keys in conflict, or None if the earlier reads are still valid
             if settled != revision:  # an entry is being applied
                 changed = self._compare(None if is_quick else self._written_after(compared_up_to))
             result = read()
             if changed is None:
                 changed = self._compare(None if is_quick else self._written_after(compared_up_to))
             is_one_moment = machine.revision == revision and machine.readable is readable
+            # A conflict is final. Its absence counts only if the state stood still and, for reads of ranges, if no
+            # entry was half applied.
             if changed is not None or (is_one_moment and (settled == revision or not self.ranges)):
                 break
             compared_up_to = settled
-        else:
+        else:  # writers have disturbed every attempt
             settled, (readable, copy_before, result, copy_after) = within_a_step(
                 machine, lambda: (machine.readable, machine.copy(), read(), machine.copy())
             )
@@ -395,6 +397,7 @@ class ReadSet:
     def _compare_with(self, items: Mapping[Hashable, Item], revision: int) -> list[Hashable] | None:
         """Like `_compare`, for a copy of the dict at this revision."""
         changed = self._changed_keys(self._seen, items.get)
+        # A read of the whole dict is outdated by any new revision.
         if changed or (self.whole and revision != self.revision):
             return changed
         return [] if self.ranges and summaries(items, self.ranges) != [*self.ranges.values()] else None

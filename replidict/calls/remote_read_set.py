@@ -122,6 +122,7 @@ class RemoteReadSet(ReadSet):
         machine = self._machine
         if not is_copied and self._copies:  # a listing omits forbidden keys, so they would seem absent
             self._copy.check_access(Touch("key", key, writes=False))
+        # Read locally if the key is copied and no read has needed the node yet, or if a fetched copy has the key.
         if (is_copied and not self._needs_node) or self.copy_with(key) is not None:
             return super().find(key)
         if (encoded := self.encode_lookup(key)) is None:

@@ -1,5 +1,7 @@
 """Makes the keys of a view equal to those of an earlier state, with ordinary writes.
 
+A *series* is a stream or a queue: the numbered entries under one prefix.
+
 Rules:
 
 1. Values are compared and written as bytes, so neither a codec nor a type can change them.
@@ -23,7 +25,7 @@ from replidict.calls import quotas
 from replidict.calls.answers import asking
 from replidict.calls.keyspace import Keyspace
 from replidict.calls.operations import CHECKED_BYTES, EXPIRING_BYTES, Modifiers
-from replidict.calls.queues import adopting
+from replidict.calls.queues import ensure_stream_or_queue
 from replidict.errors import DictFull, ReplidictError, brief, counted
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import Touch
@@ -149,6 +151,7 @@ class Reverting:
                 size += max(len(item.value), assumed_bytes * weight_of(row.key))
             elif row.lease is None:
                 self.differences.append(Deviation(row.key, None, row.revision))
+            # Fetch the batch when it is full, and after the last row.
             if batch and (size >= READ_BYTES or row is rows[-1]):
                 yield from self._compare_values(waiter, batch, unmatched, seconds)
                 batch = []
@@ -271,6 +274,7 @@ class Reverting:
             entry_bytes = 2 * len(each.key) + CHECKED_BYTES + EXPIRING_BYTES + value_bytes  # a check and a write
             weight = weight_of(each.key)  # keeps each command within the limit for access tokens
             is_full = total_weight + weight > KEYS_AT_ONCE or size + entry_bytes > max_bytes
+            # `then` is the key's earlier state. If there is none, the key is to be deleted.
             if part and (is_full or bool(each.then) != bool(part[0].then)):
                 yield part, size
                 part = []
@@ -290,7 +294,7 @@ class Reverting:
         numbered_keys = canonical_keys([each.key for each in part if each.then and each.key[-DIGITS:].isdigit()])
         for prefix in dict.fromkeys(key[:-DIGITS] for key in numbered_keys if type(key) is str):
             if prefix in series:  # the stream or queue may have been destroyed since
-                yield from adopting(waiter, prefix, series[prefix].jobs, seconds)
+                yield from ensure_stream_or_queue(waiter, prefix, series[prefix].jobs, seconds)
         while part:
             writes = [write for each in part for write in self._writes(waiter, each)]
             changed = yield from waiter.write(Prepared(cmd.Transact(checks, writes), size), seconds)

@@ -29,7 +29,7 @@ from replidict.local_copy.key_ranges import TRIES
 from replidict.local_copy.usage import sum_usage
 from replidict.messages import queries as q
 from replidict.messages.effects import Answer, Row
-from replidict.runtime.long_work import paced_by_size
+from replidict.runtime.long_work import with_keep_alive_by_size
 
 
 def _keys(query: q.Find) -> Iterable[Touch]:
@@ -37,7 +37,7 @@ def _keys(query: q.Find) -> Iterable[Touch]:
     keys = [*query.keys, *checked]
     if count_keys(keys) > QUERY_KEYS_MAX:
         raise ValueError(TOO_MANY_KEYS)
-    return (key_touch(key, writes=False) for key in paced_by_size(keys))
+    return (key_touch(key, writes=False) for key in with_keep_alive_by_size(keys))
 
 
 def _entries(query: Any) -> list[Touch]:

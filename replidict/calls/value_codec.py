@@ -286,8 +286,8 @@ class TypedCodec(ValueCodec):
                 return data
             raise reworded(
                 error,
-                f"the value for {self._where(key)} can't keep the stored fields that {self._converter.name} doesn't "
-                f"know: {error}. To drop them, write through a view with keep_unknown=False",
+                f"the stored value for {self._where(key)} has fields unknown to {self._converter.name}, and this write "
+                f"can't keep them: {error}. To drop them, write through a view with keep_unknown=False",
             ) from error
         for each in unknown:
             owner = self._converter.name if each.owner is dict else each.owner.__name__

@@ -144,7 +144,9 @@ def _finite(text: str) -> float:
 
 def _bytearray(source: Any = b"", *arguments: Any, **named: Any) -> bytearray:
     if type(source) is int and source > 4 * MiB:  # a few characters would fill the memory
-        raise click.UsageError(f"bytearray({brief(source)}) is too large: pass the bytes on standard input")
+        raise click.UsageError(
+            f"bytearray({brief(source)}) is too large (over 4 MiB): pass the bytes on standard input"
+        )
     return bytearray(source, *arguments, **named)
 
 

@@ -85,8 +85,9 @@ class LocalNode:
     def _check_access(self, has_token: bool) -> None:
         if has_token:
             raise SecurityError(
-                f"the node of {self.path} has no address, so a token can't limit this command: leave out --token-file, "
-                "and unset REPLIDICT_TOKEN and REPLIDICT_TOKEN_FILE"
+                f"the node of {self.path} has no network address, and access tokens work only over the network. To run "
+                "the command with full access, leave out --token-file, and unset REPLIDICT_TOKEN and "
+                "REPLIDICT_TOKEN_FILE"
             )
         if self._owner != user_id():
             raise SecurityError(f"{self.path} belongs to another user: run the command with sudo -u '#{self._owner}'")

@@ -120,6 +120,7 @@ def protected(command: Callable[..., None]) -> Callable[..., None]:
         insecure: bool,
         **rest: Any,
     ) -> None:
+        """Turn the security options into `protection`. The URL's settings come first, then a token, then the rest."""
         url_settings = _url_settings(rest.get("node", ""))
         insecure = insecure or url_settings.get("insecure", False)
         if (url_protection := _protection_in(url_settings)) is not None:
@@ -293,6 +294,7 @@ def nodes_of(option: str) -> list[str] | LocalNode:
     url_settings = _url_settings(option)
     if url_settings.get("path") and url_settings.get("connect"):
         raise click.UsageError("--node: give a URL with either a directory or connect=, not both")
+    # A directory is given either as the path of a URL, or directly.
     if url_settings.get("path") or (not url_settings and _is_directory(option)):
         from replidict.cli.local_node import LocalNode
 

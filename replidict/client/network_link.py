@@ -2,6 +2,8 @@
 
 This module has no sockets or clock of its own, so that the simulator can run it.
 
+An *era* lasts until the process next suspects that its memory was restored from a snapshot (see `eras`).
+
 Rules:
 
 1. The process tries the addresses that it was given and those of the members that its last node reported (see
@@ -248,33 +250,34 @@ class NetworkLink(NodeLink):
         return min(SEARCH_FOR, self._timeout / 2)
 
     def _show_if_current(self, now: float) -> None:
-        """Decide whether readers may use the first copy that this process has loaded. They may as soon as it is up to
-        date. If the node can't bring it up to date, try another one. When the search is over, show the old copy with a
-        warning."""
+        """Decide whether readers may use the first copy that this process has loaded. They may as soon as it has caught
+        up with the cluster. If the node itself is behind, try another one. When the search is over, show the old copy
+        with a warning."""
         if self._loaded_at is None:
             self._loaded_at = now
         health = self._judge.health
-        current_index = health.first_current  # a copy that has applied this index is up to date
-        if current_index is not None and self.last_applied >= current_index:
+        needed_index = health.first_current  # the copy has caught up once it has applied this index, if that is known
+        if needed_index is not None and self.last_applied >= needed_index:
             self.copy.show_copy()
             return
-        search_is_over = now >= self._loaded_at + self._search_time
-        if not search_is_over and self._first_status_at is not None and not health.is_current:
+        if now < self._loaded_at + self._search_time:  # the search may go on
+            if self._first_status_at is None or health.is_current:
+                return  # the node is not known to be behind, so wait for it
             node_has_timed_out = now >= max(self._first_status_at, self._loaded_at) + self._search_time / 3
-            node_has_no_leader = self._route is None
-            if node_has_no_leader or node_has_timed_out:
-                if self.search.has_untried:
-                    self.move_on("it is not current")
-                else:
-                    search_is_over = node_has_no_leader  # a node with a leader may still catch up
-        if search_is_over:
-            if current_index is None or not health.is_current:
-                why = (
-                    f"has found no node that is up to date, so plain reads may return old values until it does. It has "
-                    f"the copy of {self.address}. Check that a majority of the members is running and reachable"
-                )
-                self._log_throttle.log("old copy", now, why)
-            self.copy.show_copy()
+            node_has_leader = self._route is not None
+            if self.search.has_untried and (node_has_timed_out or not node_has_leader):
+                self.move_on("it is not current")
+                return
+            if node_has_leader:
+                return  # it may still catch up
+        # The time is up, or the last node to try has no leader.
+        if needed_index is None or not health.is_current:
+            why = (
+                f"has found no node that is up to date, so plain reads may return old values until it does. It has "
+                f"the copy of {self.address}. Check that a majority of the members is running and reachable"
+            )
+            self._log_throttle.log("old copy", now, why)
+        self.copy.show_copy()
 
     def _leave_node(self, verdict: Verdict) -> None:
         if verdict.is_slow:

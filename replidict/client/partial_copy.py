@@ -1,6 +1,8 @@
 """The copy of a process that keeps only the keys with certain prefixes (`copy=`). Instead of the log, its node sends it
 *effects*: the changes to those keys, and the answers to its calls. They arrive in groups, called *updates*.
 
+A *pin* is a single key that a process copies besides its prefixes.
+
 Rules:
 
 1. The state machine holds the copied keys, the revision and the deadlines of some leases. It applies no commands.
@@ -463,6 +465,7 @@ class PartialCopy(RemoteCopy):
             self.reads.is_served = True
         for outcome in by_kind[fx.BatchOutcome]:
             self.proposals.on_outcome(_outcome_of(outcome))
+        # Report the changed leases and lock requests. After a gap, `on_snapshot_installed` has covered them all.
         if not has_gap and (by_kind[fx.LeaseState] or by_kind[fx.Standing]):
             lease_rows = dict.fromkeys(f"lease:{each.lease}" for each in by_kind[fx.LeaseState])
             self.on_changes(

@@ -54,7 +54,7 @@ class _Probe:
         """Once the connection is open, send the hello, and then a ping whenever the last message was answered. Raises
         `ReplidictError` if the host is too slow."""
         if now >= self._began_at + LONGEST_PROBE:
-            raise ReplidictError("the probe has taken too long")
+            raise ReplidictError(f"the probe has taken more than {LONGEST_PROBE:g} s")
         if self._ping_sent_at is not None and now > self._ping_sent_at + PROMPT:
             raise ReplidictError("it is slow")
         if not self.connection.is_open():

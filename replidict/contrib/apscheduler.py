@@ -206,6 +206,7 @@ class ReplidictJobStore(BaseJobStore):
         with self._scheduler._jobstores_lock:
             d = self._d
             is_running = self._in_use and self._scheduler.state == STATE_RUNNING
+            # Give up a candidacy if the scheduler has stopped, or if the candidacy belongs to an earlier dict.
             if self._leadership is not None and (not is_running or self._candidate_in is not d):
                 self._leadership.stop()
                 self._leadership = None

@@ -67,6 +67,7 @@ def _mistakes(url: str) -> Iterator[str]:
                 yield f"{unknown_setting(name, url)}. It is ignored"
         elif name == "path":
             yield "path= is ignored in replidict's URL: write replidict:///DIRECTORY"
+        # An empty `name=` is a mistake only for a credential. A name without `=` always is.
         elif not values[-1] and (name in CREDENTIALS or name not in re.findall(r"(\w+)=", parts.query)):
             yield f"{name} has no value in replidict's URL, so it is ignored: give one, or remove it"
         elif len(set(values)) > 1 and not adds_up(name, values):

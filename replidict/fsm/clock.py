@@ -112,6 +112,7 @@ class Deadlines(Generic[Record]):
     def _update_earliest(self) -> None:
         """Drop stale records from the top of the heap, and update `earliest` and `kinds_in_use`."""
         # Rebuild the heap while that is still faster than skipping its stale records.
+        # That is when the stale records exceed a quarter of the live ones, plus 64 so that a small heap is left alone.
         if len(self._heap) > len(self.entries) * 5 // 4 + 64:
             self._rebuild_heap()
         heap = self._heap

@@ -28,7 +28,7 @@ from replidict.fsm.access.traits import Traits
 from replidict.fsm.access.work import BATCH_WORK, PLAIN_WORK, SCAN_WORK, count_keys, work_of
 from replidict.fsm.autopilot_state import AutopilotState
 from replidict.fsm.key_range import KeyRange
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 
 
 class _Operation(msgspec.Struct, frozen=True, array_like=True):
@@ -681,7 +681,7 @@ class AdoptEntries(_Operation, frozen=True, tag=49):
 
 def _work_of_transaction(op: Transact) -> int:
     """Return the work of a transaction: that of its keys, plus one for each write other than `Put` or `Delete`."""
-    slow_writes = sum(type(write) not in (Put, Delete) for write in paced(op.writes))
+    slow_writes = sum(type(write) not in (Put, Delete) for write in with_keep_alive(op.writes))
     return max(count_keys(op.named_keys()) + slow_writes, PLAIN_WORK)
 
 
@@ -1152,7 +1152,7 @@ def parts_of(operation: Part) -> Iterator[Part]:
     """Yield an operation, and all operations that it contains."""
     yield operation
     if isinstance(operation, Transact):
-        for write in paced(operation.writes):
+        for write in with_keep_alive(operation.writes):
             yield from parts_of(write)
     elif isinstance(operation, _Wrapper):
         yield from parts_of(operation.operation)

@@ -34,7 +34,7 @@ from replidict.fsm.leases import DEADLINE_ROW, LeaseTable, LoadedDeadlines, enco
 from replidict.fsm.locks import LockTable, Ticket
 from replidict.fsm.outcomes import Item
 from replidict.fsm.queues import QueueTable
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 
 PER_ENTRY_MAX = 1000
 """How many keys, jobs or requests one log entry may expire or remove, so that it never holds up a node for long. Every
@@ -203,10 +203,10 @@ class CoordinationState:
     def end_leases(self, op: cmd.EndLeases) -> cmd.Result:
         """Apply `EndLeases`, as far as one log entry may. Returns how many leases have ended, or None if the sender
         must repeat the operation for the rest."""
-        open_leases = dict.fromkeys(lease for lease in paced(op.leases) if lease in self.leases.open)
+        open_leases = dict.fromkeys(lease for lease in with_keep_alive(op.leases) if lease in self.leases.open)
         if open_leases and self._end_leases_budget <= 0:
             return None
-        whole_leases, split_leases, all_fit = self._leases_that_fit(paced(open_leases))
+        whole_leases, split_leases, all_fit = self._leases_that_fit(with_keep_alive(open_leases))
         self._end_leases_budget -= sum(map(self._lease_cost, whole_leases + split_leases))
         keys = [key for lease in whole_leases + split_leases for key in self.leases.keys_of(lease, self.limit)]
         requests = self._requests_that_fit(split_leases)
@@ -256,8 +256,8 @@ class CoordinationState:
         if max(len(expiring), len(jobs)) <= self.limit:
             positions = expiring.keys() | jobs.keys()
         else:  # a large set takes long to build
-            positions = [*paced(expiring), *filterfalse(expiring.__contains__, paced(jobs))]
-        self.forget_cleared(paced(positions), len(positions))
+            positions = [*with_keep_alive(expiring), *filterfalse(expiring.__contains__, with_keep_alive(jobs))]
+        self.forget_cleared(with_keep_alive(positions), len(positions))
 
     def forget_cleared(self, positions: Iterable[int], count: int) -> None:
         """Like `forget_keys`, for `count` keys that were cleared. If they are more than `limit`, the rows of their
@@ -270,10 +270,13 @@ class CoordinationState:
             self.cleared_job_rows |= self.queues.changed_jobs()
             self.queues.dirty_jobs.clear()
             cleared_positions = list(positions)
-            deadline_orphans = self.leases.orphan(paced(cleared_positions))
-            job_orphans = self.queues.orphan(paced(cleared_positions))
+            deadline_orphans = self.leases.orphan(with_keep_alive(cleared_positions))
+            job_orphans = self.queues.orphan(with_keep_alive(cleared_positions))
             if deadline_orphans and job_orphans:
-                self._orphans += {*paced(deadline_orphans), *paced(job_orphans)}  # a key may have both rows
+                self._orphans += {
+                    *with_keep_alive(deadline_orphans),
+                    *with_keep_alive(job_orphans),
+                }  # a key may have both rows
             else:
                 self._orphans += deadline_orphans + job_orphans
             self._orphans.sort()
@@ -286,7 +289,7 @@ class CoordinationState:
         rows = self.cleared_job_rows | self.queues.changed_jobs()
         if self.leases.replaced:
             rows |= self.leases.changed_deadlines()
-        for name in paced(self.dirty):
+        for name in with_keep_alive(self.dirty):
             rows[name] = self._row(name)
         return rows
 
@@ -350,7 +353,7 @@ class SystemRows(Mapping[str, bytes]):
     def apply_changes(self, changed: Mapping[str, bytes | None]) -> None:
         """Store the rows that have changed, remove those that are None, and update `count`. The rows of deadlines are
         not stored, because they are encoded on demand from the lease table."""
-        for name, data in paced(changed.items()):
+        for name, data in with_keep_alive(changed.items()):
             if data is None:
                 self.encoded.pop(name, None)
             elif not name.startswith(DEADLINE_ROW):
@@ -367,7 +370,7 @@ class SystemRows(Mapping[str, bytes]):
         """Return all rows as they are now. Each deadline is encoded only when the iterator reaches it."""
         leases = self._leases
         records = [*filter(None, {**leases.expiring, **leases.orphans, **leases.replaced}.values())]
-        deadlines = ((f"{DEADLINE_ROW}{record.number}", encode_deadline(record)) for record in paced(records))
+        deadlines = ((f"{DEADLINE_ROW}{record.number}", encode_deadline(record)) for record in with_keep_alive(records))
         return chain(self.encoded.copy().items(), deadlines)
 
     @override

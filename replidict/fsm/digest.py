@@ -26,7 +26,7 @@ from typing_extensions import override
 
 from replidict.fsm.outcomes import Changes, Columns, Item, KeyChange, Session
 from replidict.runtime.crc import crc32
-from replidict.runtime.long_work import free, paced
+from replidict.runtime.long_work import free, with_keep_alive
 
 GATHER_ROWS = 2_000
 """Changed rows are hashed when there are this many of them. Hashing them takes a few milliseconds."""
@@ -65,7 +65,7 @@ def hash_keys(rows: Iterable[tuple[int, bytes, bytes | None, int]]) -> int:
 
 def _hash_changes(keys: list[bytes], changes: list[KeyChange], value: str, revision: str) -> int:
     """Return the sum of the hashes of the rows before or after some changes. `value` and `revision` name the fields."""
-    positions = map(attrgetter("position"), paced(changes))
+    positions = map(attrgetter("position"), with_keep_alive(changes))
     values = map(attrgetter(value), changes)
     revisions = map(attrgetter(revision), changes)
     return hash_keys(zip(positions, keys, values, revisions, strict=True))
@@ -146,7 +146,7 @@ class StateDigest:
             self._hash_deleted(SETTLE_ROWS + len(changes.deleted))
         self._deleted += changes.deleted
         if changes.system_rows:
-            for name in paced(changes.system_rows):
+            for name in with_keep_alive(changes.system_rows):
                 if name not in self._system_rows_before:
                     self._system_rows_before[name] = system_rows.get(name)
             self._system_rows_after.update(changes.system_rows)
@@ -165,7 +165,9 @@ class StateDigest:
         """Subtract the hashes of up to `count` removed items."""
         items = self._deleted[-count:]
         del self._deleted[-count:]
-        self._key_sum -= hash_keys((item.position, item.key, item.value, item.revision) for item in paced(items))
+        self._key_sum -= hash_keys(
+            (item.position, item.key, item.value, item.revision) for item in with_keep_alive(items)
+        )
         free(items)
 
     def _hash_key_changes(self, count: int) -> None:
@@ -176,7 +178,7 @@ class StateDigest:
         positions = [*map(attrgetter("position"), changes)]
         last_changes = dict(zip(positions, changes, strict=True))
         first_changes = dict(zip(reversed(positions), reversed(changes), strict=True))
-        keys = [*map(attrgetter("key"), paced(last_changes.values()))]
+        keys = [*map(attrgetter("key"), with_keep_alive(last_changes.values()))]
         self._key_sum += _hash_changes(keys, [*last_changes.values()], "value", "revision")
         first_in_same_order = [*map(first_changes.__getitem__, last_changes)]
         self._key_sum -= _hash_changes(keys, first_in_same_order, "previous", "previous_revision")
@@ -184,7 +186,7 @@ class StateDigest:
 
     def _hash_system_rows(self) -> None:
         for rows, sign in ((self._system_rows_before, -1), (self._system_rows_after, 1)):
-            hashes = [system_row_hash(name, data) for name, data in paced(rows.items()) if data is not None]
+            hashes = [system_row_hash(name, data) for name, data in with_keep_alive(rows.items()) if data is not None]
             self._other_sum += sign * sum(hashes)
         self._system_rows_before = {}
         self._system_rows_after = {}

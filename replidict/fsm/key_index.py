@@ -196,6 +196,7 @@ class KeyIndex:
         keys, or if another reader does not finish in time."""
 
         def read() -> Ends | None:
+            """Update the prefix's cached insertion order, or create it, and return its two ends."""
             order = self._orders.pop(prefix, None)  # stored again below, as the most recently used
             if self._count(prefix) <= MANY_KEYS:
                 return None

@@ -46,7 +46,7 @@ from replidict.fsm.size.quotas import QuotaTable, key_in
 from replidict.fsm.size.weights import weights_at
 from replidict.fsm.values.equality import canonical_key, canonical_key_of, canonical_keys, key_at
 from replidict.runtime.gil import HAS_GIL, pause, yield_gil
-from replidict.runtime.long_work import free, paced
+from replidict.runtime.long_work import free, with_keep_alive
 
 PART = 1000
 """How many keys are read or freed at a time. Other threads can take the GIL in between."""
@@ -155,6 +155,7 @@ class FrozenView(Mapping[Hashable, "Item"]):
         removed_items = {}  # of the keys that were removed since the view began, even if they were stored again
         for key, item in list(self._old_items.items()):
             current_item = self._items.get(key)
+            # The key was removed meanwhile. If it has another position, it was removed and stored again.
             if item is not None and (current_item is None or current_item.position != item.position):
                 removed_items[key] = item
 
@@ -661,7 +662,7 @@ class KeyMap:
         added_bytes = 0
         if self.quotas:
             self.quotas.before_changes(keys, items)
-        for key, (encoded, value), revision in zip(paced(keys), pairs, revisions):  # noqa: B905 -- one may be infinite
+        for key, (encoded, value), revision in zip(with_keep_alive(keys), pairs, revisions):  # noqa: B905 -- one may be infinite
             old_item = new_items.get(key) or items.get(key)  # a key may occur twice
             if old_item is None:
                 stored_key = compact_key(key, encoded)
@@ -704,11 +705,11 @@ class KeyMap:
     def remove_all(self, keys: Iterable[Hashable], kind: Literal["delete", "expire"] = "delete") -> None:
         """Remove keys as one change: readers see either all of them or none. All of these keys must be in the map."""
         removed_items = self._pop_all(dict.fromkeys(keys))
-        self.coordination.forget_keys(item.position for item in paced(removed_items))
+        self.coordination.forget_keys(item.position for item in with_keep_alive(removed_items))
         revision = self.revision
         changes = [
             KeyChange(item.position, item.stored_key, None, revision, item.value, kind, item.revision)
-            for item in paced(removed_items)
+            for item in with_keep_alive(removed_items)
         ]
         self._changes.rows += changes
         self._events += changes
@@ -720,12 +721,14 @@ class KeyMap:
         if len(keys) >= MAX_QUEUED:
             self.key_index = None  # rebuilding the index is faster than updating it for each key
         final_map = self._overlay(keys)  # from here on, readers see all the keys as removed
-        removed_items = [*map(self.items.pop, paced(keys))]
-        self._update_index((key, item.key, False) for key, item in zip(paced(keys), removed_items, strict=True))
+        removed_items = [*map(self.items.pop, with_keep_alive(keys))]
+        self._update_index(
+            (key, item.key, False) for key, item in zip(with_keep_alive(keys), removed_items, strict=True)
+        )
         self.readable = final_map
         self.item_bytes -= self.weights.weigh(removed_items)
         if self.quotas:
-            for item in paced(removed_items):
+            for item in with_keep_alive(removed_items):
                 self.quotas.before_removal(item)
         return removed_items
 
@@ -738,7 +741,7 @@ class KeyMap:
         leases = self.coordination.leases
         self.item_bytes -= size
         self._evicted |= victims
-        for item in paced(victims.values()):
+        for item in with_keep_alive(victims.values()):
             if item.position in leases.expiring:
                 leases.detach(item.position)
                 self.item_bytes += self.weights.expiry  # `size` included the ttl, but `item_bytes` doesn't
@@ -768,7 +771,7 @@ class KeyMap:
     def keys_under(self, prefix: str) -> list[str]:
         """Return the str keys with this prefix, in insertion order."""
         keys = self.few_under(prefix)
-        return KeyRange(prefix).among(paced(self.items)) if keys is None else keys
+        return KeyRange(prefix).among(with_keep_alive(self.items)) if keys is None else keys
 
     def few_under(self, prefix: str) -> list[str] | None:
         """Like `keys_under`, but return None if that would take a scan. Not for the map of a partial copy."""
@@ -791,7 +794,7 @@ class KeyMap:
     def clear_keys(self, keys: Mapping[Hashable, None], prefix: str) -> None:
         """Like `remove_all`, but with as little work per key as possible. All keys must begin with `prefix`."""
         removed = self._pop_all(keys)
-        self.coordination.forget_cleared(map(attrgetter("position"), paced(removed)), len(removed))
+        self.coordination.forget_cleared(map(attrgetter("position"), with_keep_alive(removed)), len(removed))
         self._changes.deleted += removed
         self._add_removal_events(removed, prefix)
 
@@ -839,15 +842,15 @@ class KeyMap:
         self.readable = final_map
 
     def _remove_evicted(self) -> None:
-        for key in paced(self._evicted):
+        for key in with_keep_alive(self._evicted):
             del self.items[key]
         if self.key_index is not None:
-            self._update_index((key, item.key, False) for key, item in paced(self._evicted.items()))
+            self._update_index((key, item.key, False) for key, item in with_keep_alive(self._evicted.items()))
         self._evicted = {}
 
     def _move_to_items(self, pending: dict[Hashable, Item | None]) -> None:
         """Store or remove each key, and notify the index unless the key only gets a new value."""
-        for key, item in paced(pending.items()):
+        for key, item in with_keep_alive(pending.items()):
             old_item = self.items.get(key)
             _put_in(self.items, key, item)
             if item is None:
@@ -860,7 +863,7 @@ class KeyMap:
         """Let readers see these changes before they are in `items`. Returns the map that the caller must assign
         to `readable` once the changes are in `items`."""
         if self._views:
-            for key, item in paced(pending.items()):
+            for key, item in with_keep_alive(pending.items()):
                 self._views.keep(key, self.items.get(key), item)
         final_map = self.items if type(self.readable) is Hiding else self.readable  # a withheld map stays withheld
         if final_map is self.items or type(final_map) is Noting:

@@ -20,7 +20,7 @@ import msgspec
 from replidict.errors import LeaseLost
 from replidict.fsm.clock import LATEST, NEVER, NO_LEASE, ClusterClock, ExpiringKey
 from replidict.fsm.outcomes import Item
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 
 DEADLINE_ROW = "deadline:"
 """How the name of the row with a key's deadline begins. The key's position follows."""
@@ -142,14 +142,14 @@ class LeaseTable:
     def cut_short(self, token_id: str, milliseconds: int) -> None:
         """Make the leases of an access token expire within this time."""
         latest = self._clock.now + milliseconds
-        for lease in paced(sorted(self.of_token.get(token_id, ()))):
+        for lease in with_keep_alive(sorted(self.of_token.get(token_id, ()))):
             if (self._clock.leases.get(lease) or 0) > latest:
                 self._clock.leases.set(lease, latest)
                 self._dirty.add(f"lease:{lease}")
 
     def disown(self, token_id: str) -> None:
         """Take the leases of an access token from it, so that it can neither renew them nor use their requests."""
-        for lease in paced(self.of_token.pop(token_id, set())):
+        for lease in with_keep_alive(self.of_token.pop(token_id, set())):
             self.open[lease].token_id = None
             self._dirty.add(f"lease:{lease}")
 
@@ -217,12 +217,12 @@ class LeaseTable:
     def orphan(self, positions: Iterable[int]) -> list[int]:
         """Like `detach` for many removed keys, but leave their rows. Returns the positions that have a row."""
         orphaned = list(filter(self.expiring.__contains__, positions))
-        for position in paced(orphaned):
+        for position in with_keep_alive(orphaned):
             record = self.expiring[position]
             self.orphans[position] = record
             if record.lease_id != NO_LEASE:
                 del self.open[record.lease_id].keys[position]
-        self._clock.keys.remove_all(paced(orphaned))
+        self._clock.keys.remove_all(with_keep_alive(orphaned))
         return orphaned
 
     def delete_orphan(self, position: int) -> None:
@@ -269,7 +269,7 @@ class LeaseTable:
     def changed_deadlines(self) -> dict[str, bytes | None]:
         """Return the rows of the `replaced` records by name, with None for each removed row."""
         rows = {}
-        for position in paced(self.replaced):
+        for position in with_keep_alive(self.replaced):
             record = self.record_at(position)
             rows[f"{DEADLINE_ROW}{position}"] = None if record is None else encode_deadline(record)
         return rows
@@ -283,6 +283,6 @@ class LeaseTable:
         self.expiring = deadlines.expiring
         self.orphans = deadlines.orphans
         self._clock.keys.load(self.expiring)
-        for record in paced(self.expiring.values()):
+        for record in with_keep_alive(self.expiring.values()):
             if record.lease_id != NO_LEASE:
                 self.open[record.lease_id].keys[record.number] = None

@@ -151,8 +151,10 @@ class LockTable:
             self._settle(name, self.by_name[name])
 
     def _remove_request(self, lock: LockRecord, request: int) -> None:
-        self.holders -= request in lock.holders
-        self.waiters -= request in lock.queue
+        if request in lock.holders:
+            self.holders -= 1
+        if request in lock.queue:
+            self.waiters -= 1
         ticket = lock.holders.pop(request, None) or lock.queue.pop(request)
         del self._of_lease[ticket.lease][request]
         self._requests.append(request)

@@ -13,7 +13,7 @@ import msgspec
 from typing_extensions import override
 
 from replidict.fsm import commands as cmd
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 
 # -- command outcomes -------------------------------------------------------------------------------------------------
 #
@@ -269,8 +269,8 @@ class Changes(msgspec.Struct):
     @property
     def removed(self) -> list[int]:
         """The positions of all removed rows, not counting those that a `clear` removed."""
-        positions = [row.position for row in paced(self.rows) if row.value is None]
-        return positions + [item.position for item in paced(self.deleted)]
+        positions = [row.position for row in with_keep_alive(self.rows) if row.value is None]
+        return positions + [item.position for item in with_keep_alive(self.deleted)]
 
     def absorb(self, *later: Changes) -> None:
         """Merge the changes of later entries into this object. The totals are taken from the last one. If any of them

@@ -1,4 +1,7 @@
-"""Applies those operations on streams and queues that store or remove keys. The module `queues` has the rules."""
+"""Applies those operations on streams and queues that store or remove keys. The module `queues` has the rules.
+
+A *series* is a stream or a queue. It *adopts* a key under its prefix, such as an imported one, by making it an entry.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from replidict.fsm.outcomes import Item, KeyChange
 from replidict.fsm.queues import DIGITS, JobRecord, OtherEntries, Series, key_of, number_in
 from replidict.fsm.values.codec import encode_key
 from replidict.fsm.values.equality import canonical_key
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 
 OF_SERIES = frozenset(
     {
@@ -43,7 +46,7 @@ def adopt_entries(keys: KeyMap, op: cmd.AdoptEntries) -> cmd.Result:
 
 def adopt_new(keys: KeyMap, rows: list[KeyChange]) -> None:
     """If any of these changes stores a new key that is named like an entry, add it to its stream or queue."""
-    for row in paced(rows):
+    for row in with_keep_alive(rows):
         if row.previous is None and row.value is not None and row.key[-DIGITS:].isdigit():
             key = canonical_key(row.key)
             item = keys.items.get(key)

@@ -1,5 +1,7 @@
 """Streams and queues. Numbers the entries under each prefix, and records which worker has which job.
 
+A *series* is a stream or a queue: the numbered entries under one prefix.
+
 Rules:
 
 1. The key of an entry is the prefix followed by a 16-digit number. Numbers start at 1, and are not reused unless the
@@ -40,7 +42,7 @@ from replidict.errors import LeaseLost
 from replidict.fsm import commands as cmd
 from replidict.fsm.clock import ClusterClock
 from replidict.fsm.outcomes import Item
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 
 DIGITS = 16
 """How many digits an entry's number has in its key. Leading zeros make the keys sort in numerical order."""
@@ -621,7 +623,7 @@ class QueueTable:
             prefixes.add(job.prefix)
             if self._needs_row(job, position):
                 orphaned.append(position)
-        self._clock.jobs.remove_all(paced(orphaned))
+        self._clock.jobs.remove_all(with_keep_alive(orphaned))
         for prefix in prefixes:
             self._prune_free_heap(prefix)
         return orphaned
@@ -820,7 +822,7 @@ class QueueTable:
     def changed_jobs(self) -> dict[str, bytes | None]:
         """Return the rows of `dirty_jobs`, by name, with None for each job that was removed or needs no row."""
         rows: dict[str, bytes | None] = {}
-        for at in paced(self.dirty_jobs):
+        for at in with_keep_alive(self.dirty_jobs):
             job = self.jobs.get(at)
             rows[f"job:{at}"] = job.row() if job is not None and self._needs_row(job, at) else None
         return rows

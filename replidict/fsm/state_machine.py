@@ -54,7 +54,7 @@ from replidict.fsm.transactions import conflicts, conflicts_under, incremented, 
 from replidict.fsm.values.codec import Codec, FaithfulCodec, is_portable
 from replidict.fsm.values.custom_codec import LABEL_LEVEL
 from replidict.fsm.values.equality import Malformed, canonical_key, canonical_keys, equal
-from replidict.runtime.long_work import keep_alive, paced
+from replidict.runtime.long_work import keep_alive, with_keep_alive
 from replidict.version import LEVEL
 
 _LEVEL_BYTES = msgspec.msgpack.encode
@@ -391,7 +391,7 @@ class StateMachine(KeyMap):
             results = [self._perform(operations[0])]
         else:
             put_results = self._put_all(operations) if self._batch_limit is None else None
-            results = put_results or [*map(self._perform, paced(operations))]
+            results = put_results or [*map(self._perform, with_keep_alive(operations))]
 
         # A plain write may have stored a key that is named like an entry of a stream or queue.
         if coordination.queues.series and not queue_operations.OF_SERIES.issuperset(map(type, operations)):
@@ -452,7 +452,7 @@ class StateMachine(KeyMap):
         coordination = self.coordination
         results = []
         expiring_before = len(coordination.leases.expiring)
-        for operation in paced(operations):
+        for operation in with_keep_alive(operations):
             try:
                 keys = canonical_keys(operation.named_keys())
             except Malformed:
@@ -556,7 +556,7 @@ class StateMachine(KeyMap):
 
         if self.coordination.has_overdue:
             return self._perform_with_overdue(operations, perform)
-        return [*map(perform, paced(operations))]
+        return [*map(perform, with_keep_alive(operations))]
 
     def _perform_guarded(self, operation: cmd.Operation, token_guard: guard.TokenGuard) -> cmd.Result:
         """Perform an operation for a token, if its guard admits it."""
@@ -843,7 +843,7 @@ _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] =
     cmd.DatedIncrement: StateMachine._dated,
     cmd.CloseSession: lambda self, op: self._close_session(op.session),
     cmd.OpenLease: lambda self, op: self.coordination.leases.grant(op.lease, op.ttl_ms, self._current_token_id),
-    cmd.RenewLeases: lambda self, op: sum(map(self.coordination.leases.renew, paced(op.leases))),
+    cmd.RenewLeases: lambda self, op: sum(map(self.coordination.leases.renew, with_keep_alive(op.leases))),
     cmd.EndLeases: lambda self, op: self.coordination.end_leases(op),
     cmd.Acquire: lambda self, op: self.coordination.acquire(op),
     cmd.ReleaseLock: lambda self, op: self.coordination.locks.release(op.name, op.request),

@@ -26,7 +26,7 @@ from replidict.fsm.queue_operations import EntryWrite, add_entries, adds_key, ch
 from replidict.fsm.values.codec import encode
 from replidict.fsm.values.decoding import read_leaf
 from replidict.fsm.values.equality import canonical_key, canonical_keys
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 
 # -- arithmetic -------------------------------------------------------------------------------------------------------
 #
@@ -136,19 +136,19 @@ def summaries(items: Mapping[Hashable, Item], ranges: Collection[KeyRange]) -> l
     """Return the `summary` of each range, with only one pass over the keys."""
     if len(ranges) == 1:
         (only_range,) = ranges
-        keys = only_range.among(paced(items))
-        return [summary([items[key] for key in paced(keys)])]
+        keys = only_range.among(with_keep_alive(items))
+        return [summary([items[key] for key in with_keep_alive(keys)])]
 
     # Sorting the keys would hold the GIL for too long. Instead, put them into the buckets between the ranges' bounds.
-    edges = sorted({edge for each in paced(ranges) for edge in each.bounds() if edge is not None})
+    edges = sorted({edge for each in with_keep_alive(ranges) for edge in each.bounds() if edge is not None})
     buckets: list[list[Item]] = [[] for _ in range(len(edges) + 1)]
-    for key, item in paced(items.items()):
+    for key, item in with_keep_alive(items.items()):
         if type(key) is str:
             buckets[bisect_right(edges, key)].append(item)
     counts, revisions = zip(*map(summary, buckets), strict=True)
 
     results = []
-    for first, end in map(KeyRange.bounds, paced(ranges)):
+    for first, end in map(KeyRange.bounds, with_keep_alive(ranges)):
         start = bisect_right(edges, first)
         stop = None if end is None else bisect_right(edges, end)
         results.append((sum(counts[start:stop]), max(revisions[start:stop], default=0)))
@@ -160,7 +160,7 @@ def summaries_in(keys: KeyMap, ranges: list[KeyRange]) -> list[tuple[int, int]]:
     keys.advance_index()
     results = []
     keys_looked_up = 0
-    for key_range in paced(ranges):
+    for key_range in with_keep_alive(ranges):
         range_keys = keys.few_in(key_range)
         if range_keys is None:
             return summaries(keys.items, ranges)
@@ -212,7 +212,7 @@ def _write_mixed(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
     queues = keys.coordination.queues
     entry_writes = list[EntryWrite]()
     finished_positions = set[int]()
-    for write in paced(op.writes):
+    for write in with_keep_alive(op.writes):
         if type(write) is cmd.FinishJob:
             job_item = keys.items.get(canonical_key(write.key))
             queues.check_has(write.request, None if job_item is None else job_item.position)
@@ -226,7 +226,7 @@ def _write_mixed(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
         return steps  # the key of an increment that has failed
     if not steps and not any(adds_key(keys, write) for write in entry_writes):
         return keys.revision  # nothing would change
-    for step in paced(steps):
+    for step in with_keep_alive(steps):
         if step.expiring is not None and step.expiring.lease is not None:
             keys.coordination.leases.check_open(step.expiring.lease)
 
@@ -244,7 +244,7 @@ def _write_mixed(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
 def _record_steps(keys: KeyMap, steps: list[Step]) -> dict[Hashable, Item | None]:
     """Record the planned changes in the current revision, and return them for `KeyMap.show`."""
     pending: dict[Hashable, Item | None] = {}
-    for key, encoded, value, expiring, keep_expiry in paced(steps):
+    for key, encoded, value, expiring, keep_expiry in with_keep_alive(steps):
         old_item = pending[key] if key in pending else keys.items.get(key)
         if old_item is None:
             pending.pop(key, None)  # a key that was removed and is stored again goes to the end of the order
@@ -297,7 +297,7 @@ def planned(op: cmd.Transact, items: Mapping[Hashable, Item]) -> list[Step] | by
     """Return the changes that the writes make, in order, or the key of an increment that fails."""
     steps: list[Step] = []
     planned_values: dict[Hashable, bytes | None] = {}  # after the earlier writes; None for a removed key
-    for outer_write in paced(op.writes):
+    for outer_write in with_keep_alive(op.writes):
         if isinstance(outer_write, EntryWrite):
             continue  # jobs and stream entries are added separately
         expiring = outer_write if isinstance(outer_write, cmd.Expiring) else None

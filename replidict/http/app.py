@@ -114,6 +114,7 @@ class Metrics:
         """Wrap an ASGI application so that its requests are counted and timed."""
 
         async def measuring_app(scope: Scope, receive: Receive, send: Send) -> None:
+            """Pass a request on to `app`, count it by its status, and time it unless its response is a stream."""
             if scope["type"] != "http":
                 await app(scope, receive, send)
                 return

@@ -57,7 +57,9 @@ def _check(request: h11.Request) -> None:
     query = request.target.partition(b"?")[2]
     header_bytes = sum(len(name) + len(value) + len(b": \r\n") for name, value in request.headers)
     if len(query) + header_bytes > HEAD_BYTES:
-        raise h11.RemoteProtocolError("the headers and the query are too long", error_status_hint=431)
+        raise h11.RemoteProtocolError(
+            f"the headers and the query are too long: the limit is {HEAD_BYTES:,} bytes", error_status_hint=431
+        )
     header_names = {name for name, _ in request.headers}
     if b"transfer-encoding" in header_names and (b"content-length" in header_names or request.http_version < b"1.1"):
         raise h11.RemoteProtocolError("Transfer-Encoding needs HTTP/1.1, and can't be combined with Content-Length")
@@ -263,6 +265,7 @@ class LimitedConnection(H11Protocol):
             if waited > self.config.timeout_keep_alive:  # uvicorn's own timer runs only right after a response
                 self.transport.close()
         elif waited > HEAD_SECONDS and not self.transport.is_closing():
+            # A client that is still sending after its refusal or its answer can't be sent another response.
             if self._refused or (self._answered and self.conn.their_state is not h11.IDLE):
                 self._reset()
             elif self.cycle is None or self._answered:

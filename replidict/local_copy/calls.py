@@ -23,6 +23,12 @@ class Prepared(msgspec.Struct, frozen=True, gc=False):
     before: cmd.Operation | None = None
 
 
+FIELD_OVERHEAD = 16
+"""Roughly how many bytes a key, value or prefix takes in an encoded operation, besides its own."""
+
+JOB_OVERHEAD = 64
+"""Roughly how many bytes an operation that puts a job takes, besides its value and its texts."""
+
 NO_REVISION = 0
 """No value ever has this revision, because revisions start at 1."""
 

@@ -123,6 +123,7 @@ def keys_in_order(
     """
 
     def read(index: KeyIndex, view: FrozenView) -> tuple[list[str], list[bytes]] | None:
+        """Return the two lists, or None if the caller must try again."""
         str_keys = [] if isinstance(after, bytes) else _page(index, view, prefix, after, limit)
         if str_keys is None:
             return None

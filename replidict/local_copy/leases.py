@@ -41,7 +41,7 @@ from replidict.local_copy.interfaces import Consensus
 from replidict.local_copy.proposals import Proposals, Write, refusal_in, result_of
 from replidict.options import CLOCK_DRIFT
 from replidict.runtime.logging_thread import Logger
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 from replidict.runtime.pauses import blame_pause
 from replidict.runtime.threads import Latch, SetOnce, end_daemons_quietly
 
@@ -182,6 +182,7 @@ class HeldLeases:
         lease = HeldLease(self._next_id(), ttl, users or {OWNER: do_nothing}, era)
 
         def answered() -> None:
+            """Handle the outcome of the grant. If the lease may exist although the grant has failed, revoke it."""
             lease.open_write = None
             if write.error is None and write.result is True:
                 self.acknowledged(lease, write.taken_at)
@@ -338,7 +339,7 @@ class HeldLeases:
 
     def end_overdue(self) -> None:
         """Revoke the leases that were not renewed in time."""
-        for lease in paced(list(self._held.values())):
+        for lease in with_keep_alive(list(self._held.values())):
             self.expire_if_overdue(lease)
 
     def end(self, leases: list[int], done: Callable[[], object] = do_nothing) -> None:
@@ -402,7 +403,7 @@ class HeldLeases:
         self.due = inf
         self.end_overdue()
         granted_leases = [lease for lease in list(self._held.values()) if lease.granted]
-        leases_in_use = [lease for lease in paced(granted_leases) if lease.users and now < lease.until]
+        leases_in_use = [lease for lease in with_keep_alive(granted_leases) if lease.users and now < lease.until]
         next_renewal = min((lease.renewal for lease in leases_in_use), default=inf)
         if next_renewal <= now and not self._renewing:
             self._renew(leases_in_use, now)
@@ -434,7 +435,7 @@ class HeldLeases:
             self._renewing = False
             self.due = -inf  # makes the next step compute when to renew again
             if write.error is None:
-                for lease in paced(leases):
+                for lease in with_keep_alive(leases):
                     self.acknowledged(lease, sent)
 
         self._renewing = True
@@ -446,14 +447,14 @@ class HeldLeases:
 
     def elapse(self, seconds: float) -> None:
         """For tests: pretend that the last renewals were sent `seconds` earlier."""
-        for lease in paced(list(self._held.values())):
+        for lease in with_keep_alive(list(self._held.values())):
             lease.count_from(lease.counts_from - seconds)
         self.due = -inf
 
     def on_rows_changed(self, names: Iterable[str]) -> None:
         """Check the leases whose rows have changed. `names` are the names of all changed rows."""
         leases = [int(name.removeprefix("lease:")) for name in names if name.startswith("lease:")]
-        for number in paced(leases):
+        for number in with_keep_alive(leases):
             self._recheck(number)
         if leases and self._dead_ranges:
             self._end_dead(leases)

@@ -474,6 +474,7 @@ class LockRequests:
     def _sync_with_state_machine(self, request: LockRequest) -> None:
         """Look up a held or waiting request in this node's state machine, and notice if it has been granted or lost."""
         state = request.answer
+        # Skip a request that has ended, or that the cluster has neither granted nor queued.
         if request.over or (state is not HELD and state is not WAITING):
             return
         standing = self.standing_of(request.number, request.lock_name)
@@ -507,6 +508,7 @@ def _run_lost_callbacks(request: LockRequest) -> None:
     """Run the callbacks of a lost lock in a separate thread."""
 
     def run() -> None:
+        """Call each callback once, and log what it raises."""
         while True:
             try:
                 callback = request.on_lost.pop(0)

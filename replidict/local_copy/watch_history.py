@@ -1,4 +1,14 @@
-"""Keeps the most recent changes in memory for watches, and wakes the watchers affected by a new change."""
+"""Keeps the most recent changes in memory for watches, and wakes the watchers affected by a new change.
+
+A reader has a `Cursor`. When it has read all changes, it *arms* the cursor: it asks to be woken by the next one that
+concerns it. The reader and the node's thread then cooperate without a lock:
+
+1. The node's thread stores new changes as a numbered *batch* (`History.follow`).
+2. In each armed cursor that the batch concerns, it sets `first` to the batch's number. It wakes the reader later.
+3. Only then does it raise `History.announced` to the new revision.
+
+So a reader that reads `announced`, and then finds `first` still None, has missed nothing up to that revision.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +33,7 @@ from replidict.fsm.values.equality import canonical_key
 from replidict.local_copy.key_ranges import PAUSES
 from replidict.runtime.fork_hooks import process_id
 from replidict.runtime.gil import pause
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 from replidict.runtime.threads import in_node_thread
 
 # -- watcher wakeups --------------------------------------------------------------------------------------------------
@@ -144,7 +154,7 @@ class Waiters:
         if self._of_all:
             self._select(self._of_all.pop(None), batch_number)
         unaffected_count = self._count_unaffected(changes) if type(changes) is Removal else 0
-        for change in paced(changes):
+        for change in with_keep_alive(changes):
             if len(self._of_key) + len(self._of_prefix) == unaffected_count:
                 return  # all waiters that can be affected have been found
             key = place_of(change)
@@ -405,7 +415,7 @@ class History:
         # The new value is not counted: it needs no extra memory, because the dict contains it, too. When a later change
         # replaces it, it is counted as the `previous` value of that change.
         if type(changes) is Removal:
-            size += sum([len(item.stored_key) + len(item.value) for item in paced(changes.items)])
+            size += sum([len(item.stored_key) + len(item.value) for item in with_keep_alive(changes.items)])
         else:
             for change in changes:
                 size += len(change.stored_key) + len(change.previous or b"")
@@ -555,12 +565,13 @@ class Cursor:
         Until `passed` is called, each call returns the same changes. Raises `HistoryLost` if they were dropped.
         """
         while True:
-            if self._next is None:  # the cursor is armed: see whether the node's thread has reported a batch
-                # Read `announced` first, because `follow` sets it last.
-                announced = self.history.announced
+            if self._next is None:  # all was read, so see whether the node's thread has reported a new batch since
+                # The node's thread sets `self.first` before it raises `announced`. So read them in the opposite order:
+                # if no batch is reported, then no change up to the announced revision concerns this reader.
+                announced_revision = self.history.announced
                 first_batch = self.first
                 if first_batch is None:
-                    self.revision = max(self.revision, announced)
+                    self.revision = max(self.revision, announced_revision)
                     return None
                 self._next = (first_batch, 0)  # no earlier change is relevant to the watcher
             changes = self._find_next(self.revision, *self._next)

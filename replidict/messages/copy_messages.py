@@ -2,6 +2,8 @@
 
 An *attached* process is on the same machine as the node. A *connected* process reaches it over the network.
 
+A *pin* is a single key that a process copies besides its prefixes.
+
 Rules:
 
 1. Both sides run as the same user, or have authenticated, and trust each other. Even so, each side closes the

@@ -243,6 +243,7 @@ class ClusterAdmin:
         zones = engine.autopilot.zones()
 
         def describe(name: str) -> Member:
+            """Combine what is known about the member with this name."""
             match_index, last_contact = progress.get(name, (None, None))
             digest = digests.get(name)
             release = releases.get(name)

@@ -212,7 +212,8 @@ class Archiving(HelperThread):
         isn't if a peer will upload, or if this node has not run for long enough to have heard from its peers."""
         state = self._node.engine.state
         is_closing = self._finished is not None
-        is_next_in_line = is_closing or now >= self._opened_at + self._announcement_ttl
+        has_waited_for_peers = is_closing or now >= self._opened_at + self._announcement_ttl
+        defers_to_peer = False
         for peer in state.peers.values():
             received_at, announcement = self._node.archived.get(peer.address, (-inf, None))
             if announcement is None or now >= received_at + self._announcement_ttl:
@@ -223,8 +224,8 @@ class Archiving(HelperThread):
             has_precedence = peer.address == state.leader or peer.address <= state.address
             peer_will_upload = peer.connected if is_closing else has_precedence
             if peer_will_upload:
-                is_next_in_line = False
-        return is_next_in_line
+                defers_to_peer = True
+        return has_waited_for_peers and not defers_to_peer
 
     # -- in this thread -----------------------------------------------------------------------------------------------
 

@@ -111,6 +111,7 @@ class Backups:
             return snapshot.check(temporary, check_abort)
         except (StorageError, schema.Damage, *FAILURES) as error:
             self.check_open()
+            # The error may come from damage in the node's own database, not in the backup.
             if not self.files_lost and (isinstance(error, StorageError) or is_damage(error)):
                 self._stop_node_if_damaged()
             raise not_made(target, error) from error

@@ -67,6 +67,7 @@ class FounderCheck:
         self.failures: dict[str, str] = {}
         """Why the last question to an address has failed, if it has."""
         self.is_over = False
+        # A node with a term has passed this check before, unless it has found another cluster at an address.
         if self._is_needless() or (engine.state.term > 0 and not self.taken):
             self._end()
         else:

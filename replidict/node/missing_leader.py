@@ -30,6 +30,7 @@ def why_no_leader(engine: Engine, check: FounderCheck | None, given_peers: Seque
     peers = dict(state.peers)
     has_majority = state.members.is_majority({state.address, *(name for name in peers if peers[name].connected)})
     leader = peers.get(state.leader or "")
+    # Nothing is missing if this node is alone, leads a majority, or is connected to its leader.
     if not peers or (state.is_leader and has_majority) or (leader is not None and leader.connected):
         return None
     if has_lost_directory(engine):

@@ -171,6 +171,7 @@ class LimitKeeper:
         # Until an entry of this term is applied, the log may have later limits than `logged_limits`.
         is_unsure = proposal_term != state.term and state.log.term_at(state.last_applied) != state.term
         all_have_reported = state.members.all <= reported_limits.keys()
+        # While unsure, propose only a change that is based on reports from all members.
         if is_unsure and (limits == logged_limits or not all_have_reported):
             return
         if limits != logged_limits:

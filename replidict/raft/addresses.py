@@ -7,6 +7,8 @@ A name passes to another node only after its member was forgotten or removed. Th
 the forgotten member, and a node takes its own name from the configuration in force. So a node that returns never counts
 as its successor. Since a stored vote names its candidate, a node doesn't repeat a vote in such a cluster.
 
+A node's *pins* are what it has stored about its peers by itself, such as their ids and latest addresses.
+
 Rules:
 
 1. A connection belongs to the member whose node id the other side has, whatever its address. So every vote and every

@@ -3,6 +3,8 @@
 Those modules share `RaftState`, `Outbox` and `ReplicatedLog`, and don't import the engine. The node around them is
 their `EngineListener`.
 
+A node's *lineage*, which it sends when it connects, tells which history it has and how recent its list of members is.
+
 Rules:
 
 1. A short step (`replicate`) sends entries, commits to disk, sends the replies that waited for that commit, and applies

@@ -4,6 +4,8 @@ A second history can arise when founders, the first members of a cluster, lose t
 Any two majorities share an address, so two histories must have had different nodes at some address. The *roster* maps
 the founders' names to their node ids, and so distinguishes the histories.
 
+A node's *lineage*, which it sends when it connects, tells which history it has and how recent its list of members is.
+
 Rules:
 
 1. A leader enters itself and each connected founder in its roster before it sends entries. No entry ever changes.

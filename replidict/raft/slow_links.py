@@ -238,6 +238,7 @@ class SlowLinks:
         unanswered: set[str] = set()
 
         def on_reply(address: str, reply: MembersReply | None) -> None:
+            """Count one voter's reply, or its failure to reply (None), and report once the result is certain."""
             if address not in unanswered:  # the round has already been decided
                 return
             unanswered.remove(address)

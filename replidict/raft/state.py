@@ -1,4 +1,7 @@
-"""The state that all parts of the engine share (Raft, figure 2, "State"), and the rounds that confirm a leader."""
+"""The state that all parts of the engine share (Raft, figure 2, "State"), and the rounds that confirm a leader.
+
+A node's *pins* are what it has stored about its peers by itself, such as their ids and latest addresses.
+"""
 
 from __future__ import annotations
 

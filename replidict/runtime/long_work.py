@@ -1,8 +1,8 @@
 """Lets a node show that it is alive while its thread works through very many keys, leases or rows.
 
 Some log entries take seconds to apply or to store, such as a `clear` of millions of keys. They can't be split, because
-readers must see them as one change. So every loop whose length depends on the size of the dict or of a command is
-`paced`: between two batches, it calls the function that its thread has set with `on_long_work`.
+readers must see them as one change. So every loop whose length depends on the size of the dict or of a command uses
+`with_keep_alive`: between two batches, it calls the function that its thread has set with `on_long_work`.
 
 That function has no effect on the work, so the state machine stays deterministic. A thread that hangs calls nothing, so
 a leader with a dead disk is still replaced.
@@ -29,7 +29,7 @@ def keep_alive() -> None:
     on_long_work.get()()
 
 
-def paced(elements: Collection[Element]) -> Iterable[Element]:
+def with_keep_alive(elements: Collection[Element]) -> Iterable[Element]:
     """Iterate over a collection, and call `keep_alive` before each batch. A small one is returned as it is."""
     return elements if len(elements) <= BATCH_SIZE else chain.from_iterable(_batches(iter(elements)))
 
@@ -40,8 +40,8 @@ def _batches(elements: Iterator[Element]) -> Iterator[list[Element]]:
         yield batch
 
 
-def paced_by_size(encoded: Iterable[bytes]) -> Iterator[bytes]:
-    """Like `paced`, for work whose time depends on the size of each element."""
+def with_keep_alive_by_size(encoded: Iterable[bytes]) -> Iterator[bytes]:
+    """Like `with_keep_alive`, for work whose time depends on the size of each element."""
     size = 0
     for each in encoded:
         size += len(each)

@@ -87,6 +87,7 @@ if sys.platform == "linux":
         @override
         def subscribe(self, descr: int, callback: Callback, eventMask: int) -> None:
             fits_in_poll = descr in self._in_poll or len(self._in_poll) < FEW
+            # The first few descriptors use `poll`. The others use epoll, if it can be opened.
             if descr not in self._in_epoll and (fits_in_poll or not self._open_epoll()):
                 self._in_poll.add(descr)
                 self._poller.subscribe(descr, callback, eventMask)

@@ -132,6 +132,7 @@ class Watchdog:
         previous_sample = self._last_sample
         self._last_sample = self._sample()
         sample = self._last_sample
+        # A thread that can't be sampled gets the benefit of the doubt.
         if sample is None or (previous_sample is not None and _has_progressed(previous_sample, sample, elapsed)):
             self._note_progress(LOOK_AFTER, sample)
             return None

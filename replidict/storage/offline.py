@@ -1,4 +1,7 @@
-"""Inspects a stopped node's disk, and recovers a cluster from it after a permanent loss of quorum."""
+"""Inspects a stopped node's disk, and recovers a cluster from it after a permanent loss of quorum.
+
+A node's *pins* are what it has stored about its peers by itself, such as their ids and latest addresses.
+"""
 
 from __future__ import annotations
 

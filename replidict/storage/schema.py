@@ -19,7 +19,7 @@ from replidict.fsm.autopilot_state import AutopilotState
 from replidict.messages.discovery_messages import Promises
 from replidict.messages.peer_messages import Acknowledged, Entry
 from replidict.runtime.crc import crc32
-from replidict.runtime.long_work import keep_alive, paced
+from replidict.runtime.long_work import keep_alive, with_keep_alive
 from replidict.version import LEVEL
 
 # -- records ----------------------------------------------------------------------------------------------------------
@@ -288,7 +288,7 @@ def put_metadata(db: sqlite3.Connection, metadata: Mapping[str, object]) -> None
 
 def put_system_rows(db: sqlite3.Connection, rows: Mapping[str, bytes]) -> None:
     """Write these rows to the table `kept`, each under its name."""
-    put(db, *PUT_SYSTEM_ROWS, [(name, data, named_row_crc(name, data)) for name, data in paced(rows.items())])
+    put(db, *PUT_SYSTEM_ROWS, [(name, data, named_row_crc(name, data)) for name, data in with_keep_alive(rows.items())])
 
 
 PUT_LOG = ("INSERT INTO log(idx, term, command, committed, crc) VALUES", "")

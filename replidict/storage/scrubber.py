@@ -208,6 +208,7 @@ class Scrubber:
             return
         current_check = self._checks[self._check_index]
         last_row = self._last_row
+        # If most keys are gone, starting over is cheaper than correcting the count.
         if current_check == self._state and (changes.cleared or len(changes.deleted) > changes.keys // 2):
             self._begin_check(self._check_index)
         elif current_check == self._state:
@@ -410,6 +411,7 @@ class Shrinker:
     def _shrink(self) -> None:
         """If a step is due, count the free pages, or remove some rows or pages."""
         now = self._clock()
+        # Wait until the step is due, unless there are leftover rows whose deletion has not begun yet.
         if now < self._due and (self._deleting or not self._store.table.leftover):
             return
         store = self._store

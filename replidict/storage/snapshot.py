@@ -335,6 +335,7 @@ def create_node(
     members = schema.Members(0, [address], [], {address: node_id})
 
     def fill(db: sqlite3.Connection) -> None:
+        """Write the rows, skip the revision and other numbers ahead, and begin an empty log after the state."""
         db.execute("BEGIN")
         file_format = schema.FileFormat(db)
         file_format.upgrade_to(OLDEST.level)  # not higher, because the node may be started with `max_feature_level`

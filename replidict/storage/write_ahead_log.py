@@ -186,7 +186,7 @@ def _damaged_frame(wal: BinaryIO, chain: _Chain) -> int:
         is_verified = (is_current or not first_bad) and chain.verify(frame)
         if first_bad or not (is_current and is_verified):
             first_bad = first_bad or number
-            # If a sector begins with the salts, the fields before them may still be those of an older frame.
+            # If a sector begins with the salts (at byte 8), the fields before them may be those of an older frame.
             is_split = (wal.tell() - len(frame) + 8) % _SECTOR == 0
             if is_verified or (is_current and not is_split):
                 has_commit_since_bad = any(frame[4:8])  # only a commit's last frame has the database's size here

@@ -288,6 +288,7 @@ class Clients:
         reason's code and text."""
         client = self._clients[number]
         connection = client.connection
+        # A client is active if it has taken more data, or is only waiting for this node to answer.
         if connection.sent_bytes != client.sent_bytes or (client.under_way and connection.idle):
             client.sent_bytes = connection.sent_bytes
             client.active_at = now

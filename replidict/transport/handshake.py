@@ -493,6 +493,7 @@ class WireSession:
         if self.farewell is not None:  # a non-member may send only its list of members
             self._reader.max_bytes = FIRST_INPUT_MAX_BYTES
         elif self.token_id is not None or (self.is_client and not self.keeps_copy):
+            # Token holders, and clients that keep no copy, get the configured limit.
             self._reader.max_bytes = self._max_frame_bytes
         else:
             self._reader.max_bytes = FRAME_MAX
@@ -586,10 +587,11 @@ class WireSession:
         return hmac.compare_digest(refusal.mac, self._sides[1].refusal_mac)
 
     def _check_hello(self, hello: Hello) -> None:
-        """Check the peer's `Hello`, before the peer has authenticated."""
+        """Check the peer's `Hello`, before the peer has authenticated: its release, its security mode, its cluster and
+        its address, in that order. `_refuse` raises an error. For a client's connection, also choose the decoder."""
         me = self._me
         peer_name = printable(hello.address) or "a client"
-        is_initiator = self._called is not None
+        is_initiator = self._called is not None  # `_called` is the address that this side has dialed
         if hello.release.level < OLDEST.level:
             self._refuse("version", f"{peer_name} runs replidict {hello.release.version}, and "
                          f"{me.address or 'this client'} {THIS.version}, which talks to {OLDEST.version} and later: "
@@ -597,7 +599,7 @@ class WireSession:
         self._check_mode(hello, peer_name)
         caller = me if is_initiator else hello
         called_cluster_id = hello.cluster_id if is_initiator else me.cluster_id
-        self.is_client = not caller.address
+        self.is_client = not caller.address  # whether the side that has dialed is a client, not a node
         if not self.is_client and not me.cluster_id:
             self._refuse("early", f"{me.address} is not a member of any cluster yet")
         if not self.is_client and hello.cluster_id in me.old_clusters:
@@ -620,9 +622,9 @@ class WireSession:
                 self._decode = _undecoded
             else:
                 self._decode = decode_answer if is_initiator else decode_request
-        elif not is_initiator:
+        elif not is_initiator:  # another node has dialed this one
             self._check_name(hello.address)
-        elif hello.address != self._called:
+        elif hello.address != self._called:  # this node has dialed, and must have reached the node that it meant
             self._refuse("address", f"the node at {self._called} calls itself {peer_name}: spell addresses the same on "
                          "every node, and check DNS")  # fmt: skip
         elif self._is_another(hello):  # refuse before the proof, or that member would take this call for a clone's

@@ -525,6 +525,8 @@ class Traffic:
                     connection.on_message(event)
                 else:
                     self._on_session_event(connection, event)
+                # Ignore the rest if the event has ended the connection. A node that is sent a farewell may still answer
+                # it.
                 if connection.dead or (connection.parting and connection.session.farewell is None):
                     return
         except WireError as error:

@@ -1,4 +1,7 @@
-"""The TCP transport of a node: who may connect, and which messages reach the engine."""
+"""The TCP transport of a node: who may connect, and which messages reach the engine.
+
+A node's *lineage*, which it sends when it connects, tells which history it has and how recent its list of members is.
+"""
 
 from __future__ import annotations
 
@@ -290,6 +293,7 @@ class TcpTransport(Transport):
         message is too large, or sending fails."""
         peer = self._peers.get(address)
         connection = peer.live if peer is not None else None
+        # `full` can be true only while data is queued, so the cheaper `wants_write` is tested first.
         if connection is None or (connection.wants_write and connection.full):
             return False
         if message is not self._last_encoded[0]:  # the same message often goes to several peers

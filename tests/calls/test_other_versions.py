@@ -396,7 +396,7 @@ def test_a_class_that_forbids_unknown_fields_can_not_keep_them(d):
         paid: bool
 
     d["v/k"] = STORED
-    with pytest.raises(EncodingError, match="'v/k' can't keep the stored fields that Closed"):
+    with pytest.raises(EncodingError, match="'v/k' has fields unknown to Closed, and this write can't keep them"):
         d.sub("v/", type=Closed, keep_unknown=True)["k"] = Closed(paid=True)
     assert d["v/k"] == STORED
 

@@ -25,13 +25,13 @@ from replidict.api.scheduling.planner import Plan, Planner, is_ahead
 from replidict.api.scheduling.records import ScheduleRecord, decode_record, encode_record, records_of
 from replidict.calls.answers import asking
 from replidict.calls.arguments import encoded_key, text_of
-from replidict.calls.queues import adopting
+from replidict.calls.queues import ensure_stream_or_queue
 from replidict.errors import AccessDenied, ClosedError, NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError, brief
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import Touch
 from replidict.fsm.queues import DIGITS, is_numbered
 from replidict.fsm.values.codec import Codec
-from replidict.local_copy.calls import Prepared
+from replidict.local_copy.calls import JOB_OVERHEAD, Prepared
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.waiting import Steps, Waiter
 from replidict.messages.queries import CountJobs, Find, Pairs, pack_text
@@ -143,7 +143,7 @@ class ScheduleLoop:
         try:
             yield from waiter.until_readable(self._seconds)
             self._copy.check_access(Touch("entries", self._prefix))
-            yield from adopting(waiter, self._prefix, jobs=True, seconds=self._seconds)
+            yield from ensure_stream_or_queue(waiter, self._prefix, jobs=True, seconds=self._seconds)
             yield from asking(waiter, CountJobs(pack_text(self._prefix)), self._seconds)  # fails for a stream
             for _ in range(TRIES):
                 decision = yield from self._read(waiter, may_put=False)
@@ -247,12 +247,14 @@ class ScheduleLoop:
         writes: list[cmd.Write] = [cmd.Put(self._key, data)]
         if value is not None:
             writes.append(cmd.Enqueue(replace(self._job, value=value)))
-        yield from adopting(waiter, self._prefix, jobs=True, seconds=self._seconds)
-        size = 4 * len(self._key) + len(data) + len(value or b"") + 64
+        yield from ensure_stream_or_queue(waiter, self._prefix, jobs=True, seconds=self._seconds)
+        # A generous estimate: the key occurs in the check and in the write, and the job repeats parts of it.
+        size = 4 * len(self._key) + len(data) + len(value or b"") + JOB_OVERHEAD
         transaction = cmd.Transact([(self._key, decision.revision)], writes)
         result = yield from waiter.write(Prepared(transaction, size), self._seconds)
         self._pause = 0.0
         self._last_error_kind = None
-        if isinstance(result, int):
+        is_committed = isinstance(result, int)  # a revision, and not the list of keys in conflict
+        if is_committed:
             self._planner.note(decision.plan.record)
-        return isinstance(result, int)
+        return is_committed

@@ -65,7 +65,11 @@ class Planner:
             self._is_announced = True
 
     def plan(self, stored: ScheduleRecord | None, now: datetime, *, may_put: bool = True) -> Plan:
-        """Return what to do, given the stored record. Without `may_put`, a job that is due is left for later."""
+        """Return what to do, given the stored record. Without `may_put`, a job that is due is left for later.
+
+        A record has `last`, the latest due time that got a job, and `skipped`, the start and end of the latest long
+        period before it that got none. If a clock was ahead and has been corrected, the present lies in that period.
+        """
         times = self._times
         self._notice_reset(stored, now)
         if stored is not None:
@@ -80,6 +84,8 @@ class Planner:
         last_handled = (last or EPOCH) if current_gap is None else current_gap[0]
         handled_until = max(self._since, last_handled)  # no job is put for a time up to this one
         due = times.latest(handled_until, now) if may_put else None
+
+        # Record the job that is due, if there is one.
         if due is not None and current_gap is not None:
             skipped = due, current_gap[1]  # progress is recorded by shortening the period
         elif due is not None:
@@ -87,6 +93,8 @@ class Planner:
             if has_skipped_times:
                 skipped = last or EPOCH, due - SKEW
             last = due
+
+        # Find the due time after that.
         next_due = times.after(due or handled_until)
         if current_gap is not None and last is not None and next_due >= current_gap[1]:
             next_due = times.after(last)  # the period is used up
@@ -98,6 +106,7 @@ class Planner:
         """If a record from a wrong clock was removed, forget it instead of writing it back. The schedule then continues
         after the times that were really handled."""
         seen = self._last_record
+        # The last record seen was in the future, and the stored one is gone or no longer is: the schedule was reset.
         if seen is not None and is_ahead(seen, now) and (stored is None or not is_ahead(stored, now)):
             self._last_record = None
             self._since = max(self._since, now if seen.skipped is None else min(now, seen.skipped[0]))

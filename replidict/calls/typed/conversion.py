@@ -232,6 +232,7 @@ def _forbids_extra(kind: Any) -> bool:
 def _fields_if_untagged(kind: Any) -> dict[str, Any] | None:
     """Return the fields of a union's member, if nothing else tells it from the other members."""
     validators = getattr(kind, "__pydantic_decorators__", None)
+    # A validator may tell the members apart by more than their fields.
     if validators is not None and (validators.field_validators or validators.model_validators):
         return None
     is_tagged = getattr(getattr(kind, "__struct_config__", None), "tag", None) is not None

@@ -107,6 +107,7 @@ class RoundTrips:
             return type(data)(restored.get(position, item) for position, item in enumerate(data))
         back_fields = fields_of(back) or {}
         for name, field in (fields or {}).items():
+            # Add the fields that the serializer has left out, unless they came back unchanged anyway.
             if name not in data and (name not in back_fields or differences(field, back_fields[name])):
                 restored[name] = self._converter.dump_own(field)
         return data | restored

@@ -122,6 +122,7 @@ def _refuse_binary(beginning: bytes) -> None:
 
 def _check_text(text: str, encoding: str, lines_before: int) -> None:
     """Raise `InvalidFile` if a chunk has a null byte, or bytes that could not be decoded."""
+    # The search is slow, and ASCII text without a null byte doesn't need it.
     if ("\0" in text or not text.isascii()) and (bad_character := _NOT_TEXT.search(text)):
         line = line_at(text, bad_character.start())
         if bad_character[0] == "\0":

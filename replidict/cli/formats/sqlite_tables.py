@@ -171,6 +171,7 @@ def _uri_for_reading(path: Path) -> Iterator[str]:
     """
     log = Path(f"{path}-wal")
     is_in_wal_mode = _header_of(path)[18:19] == b"\x02"
+    # A plain read-only connection creates no files if it needs none, or if they exist already.
     if not is_in_wal_mode or (log.exists() and Path(f"{path}-shm").exists()):
         yield f"{sqlite_uri(path)}?mode=ro"
         return

@@ -87,6 +87,7 @@ _READERS: dict[str, Callable[[Any], Any]] = {
 def to_tagged(value: Any) -> Any:
     """Convert a stored value to a form that `json` can serialize."""
     kind = type(value)
+    # Values that JSON represents exactly need no tag.
     if kind is bool or value is None or (kind is int and value.bit_length() <= MAX_INT_BITS):
         return value
     if (kind is str and _is_unicode(value)) or (kind is float and math.isfinite(value)):

@@ -150,14 +150,19 @@ class ReplidictBackend(KeyValueStoreBackend):
         ttl = _ttl_of(self.prepare_expires(self._failure_expires) if has_own_ttl else self.expires)
 
         def store(d: Dict) -> None:
+            """Do the writes. This may be called again after an outage."""
             quota_of(self._cluster).before_write(d, len(value), self.decode)
             write = BlindWrite({key: self._last_write.get(key)}, {key: (value, ttl)})
-            if part is not None and len(value) <= COMBINED_MAX and (write | part).commit(d):
-                return
+            if part is not None and len(value) <= COMBINED_MAX:  # try to save a command by combining the two writes
+                combined_revision = (write | part).commit(d)
+                if combined_revision:
+                    return
             while (revision := write.commit(d)) is None:  # another process has written the key
-                stored_value, write.expected[key] = d.versioned(key) or (None, None)
+                stored_value, stored_revision = d.versioned(key) or (None, None)
+                write.expected[key] = stored_revision
                 if stored_value is not None and self.decode(stored_value)["status"] == states.SUCCESS:
                     break
+            # Never remember the revision of a success, or the next write would overwrite it without reading it.
             self._last_write = {} if revision is None or state == states.SUCCESS else {key: revision}
             if part is not None:
                 part.commit(d)
@@ -261,6 +266,7 @@ class ReplidictBackend(KeyValueStoreBackend):
         is_sending_header = _unsized.pop(group_id, False)
         if not is_sending_header:
             stored_size = chord.size()
+            # It is such a call if a task makes it before any size is stored, or if it would not raise the stored size.
             if (stored_size is None and current_task) or (stored_size or 0) >= chord_size:
                 return
         chord.set_size(chord_size)

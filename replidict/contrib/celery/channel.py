@@ -140,6 +140,7 @@ class ReplidictChannel(virtual.Channel):
         """Remove the waiting and the delayed jobs, except those that wait for an ETA. Returns how many."""
 
         def purge(d: Dict) -> int:
+            """Delete the waiting and delayed jobs, and their chunks, except scheduled ones. Returns how many."""
             d.barrier()
             prefix = self._prefix(queue)
             removed = 0
@@ -287,6 +288,7 @@ class ReplidictChannel(virtual.Channel):
         try:
             self._cluster.call(send)
         except ClusterUnavailable as error:
+            # A worker's replies and its consumer get the error unchanged.
             if exchange.startswith("reply.") or (is_in_consumer.get() and not is_in_task()):
                 raise
             # kombu would retry a connection error for ever.

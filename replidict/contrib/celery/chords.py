@@ -61,6 +61,7 @@ class Chord:
         is_sent = False
 
         def finish(d: Dict) -> None:
+            """Under the chord's lock, pass its parts to `send` and delete its keys, unless another worker has."""
             nonlocal is_sent
             if not self._renew_and_check(d):
                 return

@@ -171,6 +171,7 @@ class ClusterAccess:
         """Like `call`, for a function that sends a message. Raises `MaybeSent` if its outcome is unknown."""
 
         def attempt(d: Dict) -> None:
+            """Send the message. Raises `MaybeSent` if the outcome is unknown, so that it is not sent again."""
             began = time.monotonic()
             try:
                 send(d)

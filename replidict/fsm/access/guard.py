@@ -1,5 +1,7 @@
 """Checks the operations of a token's holder before the state machine performs them.
 
+A *series* is a stream or a queue: the numbered entries under one prefix.
+
 Rules:
 
 1. An operation is refused whole, and the other operations of its batch are not affected.
@@ -8,7 +10,7 @@ Rules:
 3. Apart from keys and values, everything that a token can add to the state has a limit. Every node must use the same
    limits, so changing one needs a new feature level.
 4. A token chooses the ids of its leases and requests, so it can make thousands of them collide in a hash table. Loops
-   over its ids are therefore `paced`.
+   over its ids therefore use `with_keep_alive`.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from replidict.fsm.key_range import KeyRange
 from replidict.fsm.transactions import summaries_in
 from replidict.fsm.values.codec import encode_key
 from replidict.fsm.values.equality import canonical_key
-from replidict.runtime.long_work import keep_alive, paced
+from replidict.runtime.long_work import keep_alive, with_keep_alive
 
 SESSIONS_MAX = 4096
 """If a token has more sessions, its least recently used one is closed."""
@@ -247,7 +249,7 @@ class TokenGuard:
         large as the largest number that its key has had, however small the increment is."""
         largest_size: dict[Hashable, int] = {}  # the size of each key's largest value so far
         total = 0
-        for write in paced(transaction.writes):
+        for write in with_keep_alive(transaction.writes):
             for key in map(canonical_key, write.named_keys()):
                 if key not in largest_size:
                     item = self._keys.items.get(key)
@@ -268,17 +270,19 @@ class TokenGuard:
         if total < min(REQUESTS_MAX, LONG_REQUESTS_MAX) // 10:
             return total
         leases = self._coordination.leases.of_token.get(self.token.id, ())
-        return sum(len(locks.requests_of(lease)) + len(queues.requests_of(lease)) for lease in paced(leases))
+        return sum(len(locks.requests_of(lease)) + len(queues.requests_of(lease)) for lease in with_keep_alive(leases))
 
     @cached_property
     def _earlier_series(self) -> int:
         """How many queues and streams existed under the token's writable prefixes before this batch."""
-        return sum(prefix.startswith(self._access.write) for prefix in paced(self._coordination.queues.series))
+        return sum(
+            prefix.startswith(self._access.write) for prefix in with_keep_alive(self._coordination.queues.series)
+        )
 
     def _restrict_to_token(self, operation: Any) -> Any:
         """Remove the leases of others from an operation, and the keys that the token may not read from its ranges."""
         if "leases" in operation.traits.uses:
-            own_leases = filter(self._owns, paced(operation.leases))
+            own_leases = filter(self._owns, with_keep_alive(operation.leases))
             return replace(operation, leases=[*dict.fromkeys(own_leases)])
         if isinstance(operation, cmd.Fenced):
             return replace(operation, operation=self._restrict_to_token(operation.operation))

@@ -9,7 +9,7 @@ from typing import Any
 from replidict.errors import EncodingError
 from replidict.fsm.access.rights import Touch
 from replidict.fsm.values.equality import canonical_key, key_at
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 
 OTHER_KEY_MAX = 4096
 """How many bytes a key may have that is neither str nor bytes. Sets and huge numbers take quadratic time to decode."""
@@ -43,7 +43,7 @@ def key(op: Any) -> list[Touch]:
 
 def named_keys(op: Any) -> Iterator[Touch]:
     """The operation writes all of its `named_keys()`."""
-    return map(key_touch, paced(op.named_keys()))
+    return map(key_touch, with_keep_alive(op.named_keys()))
 
 
 def whole_dict(op: object) -> list[Touch]:
@@ -64,7 +64,7 @@ def lock(op: Any) -> list[Touch]:
 def checks(op: Any) -> Iterator[Touch]:
     """A transaction reads the keys in its `checks`. Its ranges are not refused: `guard.as_seen_by` limits them to what
     the token may read."""
-    return (key_touch(encoded, writes=False) for encoded, _ in paced(op.checks))
+    return (key_touch(encoded, writes=False) for encoded, _ in with_keep_alive(op.checks))
 
 
 def nothing(op: object) -> list[Touch]:

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import Any
 
 from replidict.fsm.access.touches import OTHER_KEY_MAX
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 
 BATCH_WORK = 6000
 """The maximum total `work_of` of the writes in one batch. The unit is one key of an `Update`. A full batch takes a
@@ -33,7 +33,7 @@ def work_of(operation: Any) -> int:
 
 def count_keys(keys: Collection[bytes]) -> int:
     """Return the sum of `weight_of` for these keys."""
-    return sum(map(weight_of, paced(keys)))
+    return sum(map(weight_of, with_keep_alive(keys)))
 
 
 def weight_of(key: bytes) -> int:

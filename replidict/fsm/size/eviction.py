@@ -24,7 +24,7 @@ from replidict.fsm.key_map import KeyMap
 from replidict.fsm.outcomes import Item
 from replidict.fsm.size.growth import KeyGrowth, total_of
 from replidict.fsm.size.quotas import QUOTA_ROW, Account, QuotaRow, QuotaTable, accounts_in, key_in
-from replidict.runtime.long_work import keep_alive, paced
+from replidict.runtime.long_work import keep_alive, with_keep_alive
 
 Eviction: TypeAlias = tuple[Account, dict[Hashable, Item], int, bool]
 """An account, its victims, their size, and whether the quota is draining afterwards."""
@@ -121,16 +121,18 @@ class Evictor:
         self._keys.show_evictions()
 
     def plan(self, table: QuotaTable, growth: KeyGrowth, access: Access | None) -> list[Eviction]:
-        """Return what to evict for an operation with this growth, or raise `OverQuota`. `access` has the rights of the
-        token that has sent the operation, if any."""
-        if len(growth) == 1:
-            account = table.account_of(*growth)  # of the only key
+        """Return what to evict for an operation with this growth, or raise `OverQuota`. `growth` maps each of the
+        operation's keys to what it adds. `access` has the rights of the token that has sent the operation, if any."""
+        if len(growth) == 1:  # a shortcut for the usual case
+            (only_key,) = growth
+            account = table.account_of(only_key)
             eviction = self._make_room(table, account, growth, access) if account else None
             return [eviction] if eviction else []
         evictions = []
         for account, keys in table.split(growth).items():
-            if account:
-                account_growth = growth if keys is growth else {key: growth[key] for key in paced(keys)}
+            if account:  # None stands for the keys without a quota
+                has_all_keys = keys is growth  # `split` returns its argument if one account has all the keys
+                account_growth = growth if has_all_keys else {key: growth[key] for key in with_keep_alive(keys)}
                 if eviction := self._make_room(table, account, account_growth, access):
                     evictions.append(eviction)
         return evictions

@@ -1,4 +1,7 @@
-"""Predicts how much an operation adds to the size of the dict. This is needed only near the limit, or with quotas."""
+"""Predicts how much an operation adds to the size of the dict. This is needed only near the limit, or with quotas.
+
+A *series* is a stream or a queue: the numbered entries under one prefix.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from replidict.fsm.queues import DIGITS, JOB_BYTES, Series, is_numbered, key_of,
 from replidict.fsm.transactions import incremented, planned
 from replidict.fsm.values.codec import encode_key
 from replidict.fsm.values.equality import canonical_key, canonical_keys
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 
 ADD_NOTHING = frozenset({
     cmd.Delete, cmd.Pop, cmd.PopItem, cmd.Clear, cmd.Remove, cmd.Take, cmd.DeletePrefix,
@@ -38,7 +41,7 @@ def growth_of(keys: KeyMap, op: cmd.Operation) -> KeyGrowth:
     if type(op) in ADD_NOTHING:
         return {}
     if type(op) is cmd.Update:
-        pairs = zip(paced(canonical_keys(op.named_keys())), op.items, strict=True)
+        pairs = zip(with_keep_alive(canonical_keys(op.named_keys())), op.items, strict=True)
         by_key = {key: _growth_of_put(keys, key, encoded, value) for key, (encoded, value) in pairs}
         if len(by_key) == len(op.items):  # otherwise it stores a key twice
             return by_key
@@ -99,7 +102,7 @@ class Growth:
     def by_key(self) -> KeyGrowth:
         """Return the growth of each key."""
         growth = {}
-        for key, after in paced(self._planned.items()):
+        for key, after in with_keep_alive(self._planned.items()):
             before = self._stored_cost(key)
             gets_ttl = before and after and after.expires and not before.expires
             growth[key] = self._weigh(after) - self._weigh(before), self._keys.weights.expiry if gets_ttl else 0
@@ -120,7 +123,7 @@ class Growth:
             case cmd.Put() | cmd.Add() | cmd.SetDefault() | cmd.CompareAndSet() | cmd.Replace():
                 self._store(canonical_key(op.key), op.key, op.value, expires)
             case cmd.Update(items):
-                for key, (encoded, value) in zip(paced(canonical_keys(op.named_keys())), items, strict=True):
+                for key, (encoded, value) in zip(with_keep_alive(canonical_keys(op.named_keys())), items, strict=True):
                     self._store(key, encoded, value, expires=False)
             case cmd.Increment():
                 key = canonical_key(op.key)
@@ -145,14 +148,14 @@ class Growth:
         steps = planned(op, self._keys.items)
         if isinstance(steps, bytes):
             return  # an increment fails, so nothing is written
-        for key, encoded, value, expiring, keep_expiry in paced(steps):
+        for key, encoded, value, expiring, keep_expiry in with_keep_alive(steps):
             if value is None:
                 self._planned[key] = None
             elif keep_expiry:
                 self._store(key, encoded, value, expires=None)
             else:
                 self._store(key, encoded, value, expiring is not None and _expires(expiring))
-        self._add_entries(write for write in paced(op.writes) if isinstance(write, EntryWrite))
+        self._add_entries(write for write in with_keep_alive(op.writes) if isinstance(write, EntryWrite))
 
     def _add_entries(self, writes: Iterable[EntryWrite]) -> None:
         """Record the jobs and stream entries that a transaction adds or imports."""
@@ -166,6 +169,7 @@ class Growth:
             key = key_of(write.prefix, write.number)
             item = self._keys.items.get(key)
             cost = self._planned.get(key)
+            # `cost` is None if the transaction doesn't store the key.
             if cost and (item is None or item.position not in self._queues.jobs):
                 job_bytes = JOB_BYTES + text_bytes(write.unique) + text_bytes(write.error)
                 self._planned[key] = cost._replace(key=self._weigh_key(key, encode_key(key)) + job_bytes)
@@ -187,7 +191,7 @@ class Growth:
         self._planned[key] = _Cost(key_bytes, len(op.value), expires=False)
         keep = op.keep if isinstance(op, cmd.Append) else None
         self._series[op.prefix], old_numbers = series.with_last(number, keep, most_removed or number)
-        self._planned.update((key_of(op.prefix, each), None) for each in paced(old_numbers))
+        self._planned.update((key_of(op.prefix, each), None) for each in with_keep_alive(old_numbers))
         return len(old_numbers)
 
     def _store(self, key: Hashable, encoded: bytes, value: bytes, expires: bool | None) -> None:

@@ -33,7 +33,7 @@ from replidict.fsm.queues import DIGITS, JOB_BYTES, SCHEDULES, JobRecord, is_num
 from replidict.fsm.size.weights import weights_at
 from replidict.fsm.size.write_order import WriteOrder
 from replidict.fsm.values.equality import canonical_key
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 
 QUOTA_ROW = "quota:"
 """How the name of a quota's row begins. The prefix follows."""
@@ -73,7 +73,7 @@ def accounts_in(rows: Mapping[str, bytes]) -> list[Account]:
     """Return an empty account for each quota among these system rows."""
     return [
         Account(name.removeprefix(QUOTA_ROW), msgspec.msgpack.decode(data, type=QuotaRow))
-        for name, data in paced(rows.items())
+        for name, data in with_keep_alive(rows.items())
         if name.startswith(QUOTA_ROW)
     ]
 
@@ -110,7 +110,7 @@ class QuotaTable:
         # The edges cut the sorted keys into ranges, each of which has one owner.
         self._edges: list[str] = []
         self._owners: list[Account | None] = [None]
-        for prefix in paced(sorted(self.accounts)):
+        for prefix in with_keep_alive(sorted(self.accounts)):
             self._assign(prefix, self.accounts[prefix])
 
     def replacing(self, prefix: str, account: Account | None) -> QuotaTable:
@@ -143,7 +143,7 @@ class QuotaTable:
         start = self._split_range_at(prefix)
         end = prefix_end(prefix)
         stop = len(self._owners) if end is None else self._split_range_at(end)
-        for index in paced(range(start, stop)):
+        for index in with_keep_alive(range(start, stop)):
             old_owner = self._owners[index]
             if old_owner is None or len(old_owner.prefix) <= len(prefix):
                 self._owners[index] = owner
@@ -173,14 +173,14 @@ class QuotaTable:
         """Group keys by their accounts."""
         if len(keys) == 1:
             return {self.account_of(*keys): keys}
-        if {*map(type, paced(keys))} == {str}:  # if the lowest and the highest key are in one range, all are
+        if {*map(type, with_keep_alive(keys))} == {str}:  # if the lowest and the highest key are in one range, all are
             texts = cast("Collection[str]", keys)
-            first_range = bisect_right(self._edges, min(paced(texts)))
-            last_range = bisect_right(self._edges, max(paced(texts)))
+            first_range = bisect_right(self._edges, min(with_keep_alive(texts)))
+            last_range = bisect_right(self._edges, max(with_keep_alive(texts)))
             if first_range == last_range:
                 return {self._owners[first_range]: keys}
         groups: dict[Account | None, list[Hashable]] = defaultdict(list)
-        for key in paced(keys):
+        for key in with_keep_alive(keys):
             groups[self.account_of(key)].append(key)
         return groups
 
@@ -198,7 +198,7 @@ class QuotaTable:
         weigh_key = self._weigh_key
         expiring = self._expiring
         jobs = self._jobs
-        for key in paced(keys):
+        for key in with_keep_alive(keys):
             if type(key) is not str or (item := items.get(key)) is None:
                 continue
             weight = weigh_key(item.stored_key) + len(item.value)  # as in `weigh`, without the time for a call
@@ -241,10 +241,10 @@ class QuotaTable:
         """Move keys, with their jobs, from one account to another."""
         job_bytes = 0
         if self._jobs:
-            jobs = (self._jobs.get(items[key].position) for key in paced(keys))
+            jobs = (self._jobs.get(items[key].position) for key in with_keep_alive(keys))
             job_bytes = sum(JOB_BYTES + job.text_bytes for job in jobs if job)
         if old_account is not None and self.accounts.get(old_account.prefix) is old_account:  # it is still in use
-            for key in paced(keys):
+            for key in with_keep_alive(keys):
                 self._subtract(old_account, items[key])
             old_account.used_bytes -= job_bytes
         if new_account is not None:
@@ -262,9 +262,9 @@ class QuotaTable:
 
     def before_changes(self, keys: list[Hashable], items: Mapping[Hashable, Item]) -> None:
         """Like `before_change` for each key, but faster for new ones. The first call makes room."""
-        for key in chain(keys[:1], filter(items.__contains__, paced(keys))):
+        for key in chain(keys[:1], filter(items.__contains__, with_keep_alive(keys))):
             self.before_change(key, items.get(key))
-        self._changing |= dict.fromkeys(paced(keys))
+        self._changing |= dict.fromkeys(with_keep_alive(keys))
 
     def before_removal(self, item: Item) -> None:
         """Subtract a key that is being removed, and still has its ttl."""

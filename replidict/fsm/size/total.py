@@ -2,6 +2,8 @@
 
 The size depends only on the state, so it is the same on every member and after a snapshot. Every node must use the same
 constants, so changing them needs a new feature level.
+
+A *series* is a stream or a queue: the numbered entries under one prefix.
 """
 
 from __future__ import annotations

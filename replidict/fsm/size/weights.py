@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 from replidict.fsm.outcomes import Item, StoredKey, encode_text
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 
 
 class Weights(NamedTuple):
@@ -23,7 +23,7 @@ class Weights(NamedTuple):
     def weigh(self, items: Collection[Item]) -> int:
         """Return the memory for these keys and values."""
         weigh_key = self.key
-        return sum(weigh_key(item.stored_key) + len(item.value) for item in paced(items))
+        return sum(weigh_key(item.stored_key) + len(item.value) for item in with_keep_alive(items))
 
 
 def _weigh_two_copies(key: StoredKey) -> int:

@@ -12,7 +12,7 @@ from itertools import chain
 from operator import attrgetter
 
 from replidict.fsm.outcomes import Item
-from replidict.runtime.long_work import keep_alive, paced
+from replidict.runtime.long_work import keep_alive, with_keep_alive
 
 RUN = 1000
 """A run with more items is split."""
@@ -82,7 +82,7 @@ class WriteOrder:
         while removed_count < len(items):
             count = min(len(items) - removed_count, len(self._runs[0]))
             if self._runs[0][count - 1] is not items[removed_count + count - 1]:  # they are not simply the oldest
-                for item in paced(items[removed_count:]):
+                for item in with_keep_alive(items[removed_count:]):
                     self.discard(item)
                 return
             self._delete(0, 0, count)  # from the beginning of the first run
@@ -97,7 +97,7 @@ class WriteOrder:
 def _in_order(items: Collection[Item]) -> Iterator[list[Item]]:
     """Sort items, and yield them as runs. Sorting a million in one call would hold the GIL for too long."""
     groups: dict[int, list[Item]] = defaultdict(list)
-    for item in paced(items):
+    for item in with_keep_alive(items):
         groups[item.revision // RUN].append(item)
     for group in map(groups.pop, sorted(groups)):
         group.sort(key=attrgetter("position"))

@@ -188,6 +188,7 @@ def encode(value: Any, most: int = sys.maxsize, /) -> bytes:
     kind = type(value)
     if kind is str or kind is int or kind in _NATIVE:
         try:
+            # Only a large str or bytes value needs special treatment.
             if (kind is not bytes and kind is not str) or len(value) < LARGE:
                 return _pack(value)
             if len(value) > most:
@@ -575,6 +576,7 @@ def why_no_key(part: Any, kind: type) -> str | None:
     tuple or frozenset separately."""
     if kind in _UNHASHABLE:
         return f"a key can't hold a {_name(kind)}, which is not hashable; use a tuple, frozenset or bytes"
+    # A float that differs from itself is NaN.
     if (kind is float and part != part) or (kind is Decimal and part.is_nan()):
         return "a key can't hold NaN, which does not equal itself and could never be found again"
     if (kind is dt.datetime or kind is dt.time) and type(part.tzinfo) is ZoneInfo:

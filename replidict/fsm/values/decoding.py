@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo
 from msgspec import Raw, Struct, ValidationError
 from msgspec.msgpack import Decoder, Ext
 
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 
 # -- deep decoding ----------------------------------------------------------------------------------------------------
 #
@@ -183,7 +183,7 @@ def has_more_parts(data: bytes | bytearray, most: int) -> bool:
     end = len(data)
     if end <= most:
         return False
-    for _ in paced(range(most)):
+    for _ in with_keep_alive(range(most)):
         head = data[offset]
         if head < 0xC0:  # a small int, or a short map, array or str
             offset += 1 + (head & 31 if head >= 0xA0 else 0)

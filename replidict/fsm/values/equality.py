@@ -35,7 +35,7 @@ from replidict.fsm.values.decoding import (
     read_scalar,
     unpacker,
 )
-from replidict.runtime.long_work import paced, paced_by_size
+from replidict.runtime.long_work import with_keep_alive, with_keep_alive_by_size
 
 _pack: Final = Encoder().encode
 
@@ -103,11 +103,15 @@ def canonical_keys(keys: Iterable[bytes]) -> list[Hashable]:
     """Return the canonical forms of many encoded keys. If all are str, this is faster than `canonical_key` for each."""
     encoded_keys = list(keys)
     try:
-        decoded = list(map(_decode_simple_key, paced(encoded_keys)))
+        decoded = list(map(_decode_simple_key, with_keep_alive(encoded_keys)))
     except (_NeedsSlowPath, RecursionError, *MALFORMED):
         reraise_signal()
         decoded = [None]  # not a str, so the slow path below is taken
-    return decoded if _TEXT.issuperset(map(type, decoded)) else list(map(canonical_key, paced_by_size(encoded_keys)))
+    return (
+        decoded
+        if _TEXT.issuperset(map(type, decoded))
+        else list(map(canonical_key, with_keep_alive_by_size(encoded_keys)))
+    )
 
 
 _TEXT: Final = frozenset({str})
@@ -209,6 +213,7 @@ def equal(left: bytes, right: bytes, /) -> bool:
 
 def _quick_leaf(code: int, data: memoryview) -> Any:
     """Refuse times, and huge ints, which `==` takes quadratic time to compare with a `Decimal`."""
+    # The extension codes are listed in `codec`: 8 is a datetime, 10 a time, and 1 a large int.
     if code in (8, 10) or (code == 1 and len(data) > HUGE_DIGITS):
         raise _NeedsSlowPath
     return build_leaf(code, data)

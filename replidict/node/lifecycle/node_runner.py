@@ -490,6 +490,7 @@ class NodeRunner(ThreadRunner, ProgramListener):
 def _source_of_addresses(settings: NodeSettings, function: Source | None) -> Source | None:
     """Return where `discover=` gets its addresses: from the list in the settings, or else the program's function."""
     addresses = settings.discover
+    # If the program has given a function, the list in the settings is empty.
     if addresses is None or (not addresses and function is not None):
         return function
     return addresses.copy
@@ -728,6 +729,7 @@ def _network(
     old_cluster_ids = frozenset(old_clusters(store.member.recovered))
 
     def new_transport(engine: Engine, node: NodeName, others: set[NodeName]) -> TcpTransport:
+        """Create the engine's transport, and register it with `cleanup`."""
         transport = TcpTransport(
             engine,
             node,

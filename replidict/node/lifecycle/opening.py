@@ -1,4 +1,7 @@
-"""Locks a directory for a node of this process, and checks the settings with which that node is opened."""
+"""Locks a directory for a node of this process, and checks the settings with which that node is opened.
+
+A *provisional* node is one that the `replidict` command has started. It gives way when a program opens the directory.
+"""
 
 from __future__ import annotations
 

@@ -41,7 +41,8 @@ class MemberFile:
         """Bring the file up to date. A failure is only logged, because a node must be able to run on a full disk."""
         engine = self._engine
         store = self._engine.store
-        inputs = engine.machine.level, store.member.members.index, store.member.pins.addresses
+        moved_addresses = store.member.pins.addresses
+        inputs = engine.machine.level, store.member.members.index, moved_addresses  # what the file depends on
         if inputs == self._last_inputs and engine.clock() < self._check_at:
             return
         self._last_inputs = inputs
@@ -53,9 +54,11 @@ class MemberFile:
         try:
             store.file.check_files()
             stored_record = read_record(self._path, MemberFacts)
+            # A repair needs this node's own id and a peer to ask, so remove a file that can't provide both.
             if stored_record is not None and (stored_record.node_id != identity.node_id or not peers):
                 remove(self._path)
-            if stored_record != record and peers and engine.machine.level >= REPAIR_LEVEL:
+            can_be_repaired = bool(peers) and engine.machine.level >= REPAIR_LEVEL
+            if can_be_repaired and stored_record != record:
                 write_record(self._path, record)
         except FilesLostError:
             pass  # the directory may be another node's now, and this node is about to notice

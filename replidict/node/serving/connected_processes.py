@@ -113,6 +113,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
     def add(self, connection: IncomingConnection) -> None:
         """Serve a process that has authenticated."""
         token = self._node.machine.coordination.tokens.by_id.get(connection.token_id or "")
+        # Refuse the process if there are too many, or if its token has been revoked since the handshake.
         if len(self._processes) >= CONNECTED_MAX + WAITING_MAX or (connection.token_id is not None and token is None):
             connection.close()
             return

@@ -37,7 +37,7 @@ from replidict.node.serving.effect_feed import EffectFeed, EffectFeeds
 from replidict.node.serving.feed import Feed
 from replidict.node.serving.log_feed import LogFeed, LogFeeds
 from replidict.runtime.logging_thread import Logger
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 from replidict.runtime.threads import NO_THREAD, Workers
 from replidict.security import member_of
 from replidict.status import ProgramInfo, Status
@@ -257,7 +257,7 @@ class CopyFeed(ABC, Generic[Served]):
         leases = request.leases
         operation: cmd.Operation = cmd.RenewLeases(leases)
         if token is not None:
-            own_leases = (lease for lease in paced(leases) if coordination.leases.owner(lease) == token.id)
+            own_leases = (lease for lease in with_keep_alive(leases) if coordination.leases.owner(lease) == token.id)
             leases = list(dict.fromkeys(own_leases))
             operation = cmd.AsToken(token.id, cmd.RenewLeases(leases))
 

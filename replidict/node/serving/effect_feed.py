@@ -49,7 +49,7 @@ from replidict.node.serving import chunks
 from replidict.node.serving.chunks import Gathering, Stream, effect_bytes, gather, search_changes
 from replidict.node.serving.feed import Feed
 from replidict.node.serving.pending_queries import PENDING_MAX, PendingQueries
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 from replidict.runtime.threads import Workers
 from replidict.transport.framing import FrameConnection, WireError
 
@@ -82,6 +82,7 @@ class EffectFeeds:
         self.of_prefix: dict[str, dict[EffectFeed, None]] = {}
         self.of_pin: dict[Hashable, dict[EffectFeed, None]] = {}
         self.destroyed = 0
+        """How many streams and queues were destroyed. A process that sees this change forgets which ones exist."""
         self.transact_locks: list[str] = []
 
     def add(self, feed: EffectFeed) -> None:
@@ -105,21 +106,22 @@ class EffectFeeds:
                 feed.on_outcome(command_id, outcome)
 
     def on_changes(self, changes: Changes) -> None:
-        """Tell the feeds of the leases, requests and deadlines that have changed."""
+        """Tell the feeds of the leases, lock requests and deadlines that have changed. Also keep track of two things
+        that every update reports: how many streams and queues were destroyed, and which locks transactions use."""
         for row, data in changes.system_rows.items():
             kind, _, name = row.partition(":")
             if kind == "lease":
                 for feed in self.of_lease.get(int(name), ()):
                     feed.on_lease(int(name))
-            elif kind == "series":
-                self.destroyed += data is None  # a deleted row means that the series was destroyed
+            elif kind == "series" and data is None:  # the row of a stream or queue was deleted
+                self.destroyed += 1
             elif kind == "lock" and name.startswith(TRANSACT_LOCK):
                 other_locks = [each for each in self.transact_locks if each != name]
                 self._note_transact_locks([*other_locks, name] if data else other_locks)
         for request in changes.requests:
             for feed in self.of_request.get(request, ()):
                 feed.on_request(request)
-        for key in changes.retimed:
+        for key in changes.retimed:  # the keys whose deadline has changed
             feeds_by_prefix = (feeds for prefix, feeds in self.of_prefix.items() if fx.is_under(key, (prefix,)))
             for feed in chain(self.of_pin.get(key, ()), *feeds_by_prefix):
                 feed.on_retimed(key)
@@ -516,7 +518,9 @@ class EffectFeed(Feed):
         self._new_prefixes = [prefix for prefix in self._prefixes if pack_text(prefix) not in resumed_prefixes]
 
         # A key can get a new deadline without being written. The process already has the values of such keys.
-        items = (machine.items.get(key) for key in paced([*retimed, *leased]) if fx.is_under(key, kept_prefixes))
+        items = (
+            machine.items.get(key) for key in with_keep_alive([*retimed, *leased]) if fx.is_under(key, kept_prefixes)
+        )
         unchanged_items = [item for item in items if item is not None and item.revision <= resume.revision]
         deadlines = map(_without_value, self._rows(unchanged_items))
 
@@ -574,6 +578,8 @@ class EffectFeed(Feed):
         oldest_revision = history.oldest
 
         def events_of_watch(number: int, tap: Tap, after: int, batch_numbers: range | None) -> Stream:
+            """Yield one watch's events after the revision `after`, and None wherever the work may pause.
+            `batch_numbers` is None if the history has dropped changes that the watch needs."""
             if batch_numbers is None:
                 yield fx.Watching(number, oldest_revision)  # tells the watch that it has missed changes
                 return
@@ -686,7 +692,7 @@ def _leased_keys(machine: StateMachine) -> list[Hashable] | None:
     """Return all keys that have a lease, or None if there are too many to list in one step."""
     leases = machine.coordination.leases
     keys = list[Hashable]()
-    for lease in paced(leases.open):
+    for lease in with_keep_alive(leases.open):
         keys += leases.keys_of(lease, LEASED_MAX)
         if len(keys) >= LEASED_MAX:
             return None

@@ -95,6 +95,7 @@ class PendingQueries:
 
     def look_up(self, message: msg.AskQuery) -> fx.Answer | None:
         """Answer a read of one key that need not wait. Returns None for any other query, and for one that fails."""
+        # A long query may be slow, and a linearizable one must wait unless this node is known to be current.
         if len(message.query) > LOOKUP_BYTES or (message.linearizable and not self._is_current()):
             return None
         query = decode_query(message.query)

@@ -21,7 +21,7 @@ from replidict.calls.arguments import encoded_key, encoded_pairs, encoded_value,
 from replidict.calls.entries import jobs_of
 from replidict.calls.keyspace import Keyspace
 from replidict.calls.operations import ANY_REVISION, PLAIN, Modifiers, Operations
-from replidict.calls.queues import adopting, change_job
+from replidict.calls.queues import change_job, ensure_stream_or_queue
 from replidict.calls.value_codec import ValueCodec
 from replidict.errors import AccessDenied, EncodingError, NotCommitted, ReadTimeout, ReplidictError, brief, printable
 from replidict.fsm import commands as cmd
@@ -575,7 +575,7 @@ class RequestHandler(RequestListener):
         operation: cmd.Operation = cmd.Update(encoded)
         jobs = [importing(key, entry.job) for (key, _), entry in zip(pairs, entries, strict=True) if entry.job]
         for prefix in dict.fromkeys(job.prefix for job in jobs):
-            run(self._node, adopting, prefix, True, call.seconds_left)
+            run(self._node, ensure_stream_or_queue, prefix, True, call.seconds_left)
         if jobs or any(entry.ttl is not None for entry in entries):
             writes: list[cmd.Write] = []
             for (key, value), entry in zip(encoded, entries, strict=True):
@@ -628,6 +628,7 @@ class RequestHandler(RequestListener):
         prefixes = request.prefix if readable is None else readable
 
         def entries() -> Iterator[tuple[int, msg.EncodedEntry]]:
+            """Yield each readable entry that has not expired, with the number of keys examined so far."""
             for examined_so_far, (key, item) in enumerate(pairs, 1):
                 if prefixes != "" and not (type(key) is str and key.startswith(prefixes)):
                     continue

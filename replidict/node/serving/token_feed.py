@@ -1,5 +1,7 @@
 """`TokenFeed`: the effects for a process that has connected with an access token, and so is not trusted.
 
+A *pin* is a single key that a process copies besides its prefixes.
+
 Rules:
 
 1. The process is told only what its token may read, and only of its token's sessions, leases and requests. The lease of
@@ -45,7 +47,7 @@ from replidict.node.serving.effect_feed import EffectFeed, EffectFeeds, subscrib
 from replidict.node.serving.pending_queries import PendingQueries
 from replidict.node.serving.token_holders import IDS_MAX, QUERY_PARTS, is_value
 from replidict.options import Options
-from replidict.runtime.long_work import paced
+from replidict.runtime.long_work import with_keep_alive
 from replidict.transport.framing import FrameConnection, WireError
 
 ALLOWANCE_BYTES = 256 * 1024 * 1024
@@ -251,9 +253,10 @@ class TokenFeed(EffectFeed):
         numbers = subscribed_numbers(subscription)
         if len({*numbers}) < len(numbers):
             raise ValueError("a subscription uses the same id for two of its watches or keys")
+        id_count = len(subscription.leases) + len(subscription.requests)
         if self._has_subscribed:
-            self._count_ids(len(subscription.leases) + len(subscription.requests))
-        self.cancel(numbers)
+            self._count_ids(id_count)
+        self.cancel(numbers)  # a number that is used again replaces its earlier watch or pin
         keys = [*(key for _, key in subscription.pins), *(each.key or b"" for each in subscription.watches)]
         if count_keys(keys) > QUERY_KEYS_MAX:
             raise self._log_excess(
@@ -263,30 +266,34 @@ class TokenFeed(EffectFeed):
             raise self._log_excess(
                 f"a process has more than {WATCHES_MAX:,} watches, registrations and prefixes to copy"
             )
-        id_count = len(subscription.leases) + len(subscription.requests)
+
+        # Reserve the memory. "next" is for what the next update will hold. A character takes up to 4 bytes.
         self._reserve("next", EFFECT_BYTES * id_count + sum(4 * len(name or "") for _, name in subscription.requests))
         sizes = {number: len(key) for number, key in subscription.pins}
         sizes |= {each.number: len(each.key or b"") + len(each.prefix or b"") for each in subscription.watches}
         if max(chain(sizes.values(), map(len, subscription.prefixes)), default=0) > self._options.max_key_bytes:
             raise ValueError(f"a key or prefix is too long: this node allows {self._options.max_key_bytes:,} bytes")
         prefixes: tuple[str, ...] = ()
-        if not self._has_subscribed:
+        if not self._has_subscribed:  # only the first subscription chooses the prefixes
             self._requested_prefixes = (*map(unpack_text, subscription.prefixes),)
             prefixes = self._access.visible(*self._requested_prefixes)
             self._reserve(
                 "prefixes", sum(ITEM_BYTES + 4 * len(prefix) for prefix in {*self._requested_prefixes, *prefixes})
             )
         if subscription.resume is not None:
-            self._reserve("next", sum(EFFECT_BYTES + len(prefix) for prefix in paced(subscription.resume.prefixes)))
+            self._reserve(
+                "next", sum(EFFECT_BYTES + len(prefix) for prefix in with_keep_alive(subscription.resume.prefixes))
+            )
         charges = {number: ITEM_BYTES + 4 * size for number, size in sizes.items()}
         self._reserve("subscribing", sum(charges.values()))  # only checks that all of them would fit
         self._refund("subscribing")
 
+        # Subscribe to the keys that the token may read, and charge only for those.
         def may_read(key: bytes) -> bool:
             return self._access.allows(key_touch(key, writes=False))
 
-        pins = [(number, key) for number, key in paced(subscription.pins) if may_read(key)]
-        watches = [each for each in paced(subscription.watches) if each.key is None or may_read(each.key)]
+        pins = [(number, key) for number, key in with_keep_alive(subscription.pins) if may_read(key)]
+        watches = [each for each in with_keep_alive(subscription.watches) if each.key is None or may_read(each.key)]
         self._has_subscribed = True
         permitted = replace(subscription, prefixes=[*map(pack_text, prefixes)], pins=pins, watches=watches)
         super().subscribe(permitted)
@@ -303,8 +310,8 @@ class TokenFeed(EffectFeed):
     @override
     def cancel(self, numbers: Iterable[int]) -> None:
         numbers = [*numbers]
-        super().cancel(paced(numbers))
-        for number in paced(numbers):
+        super().cancel(with_keep_alive(numbers))
+        for number in with_keep_alive(numbers):
             self._refund(number)
 
     @override
@@ -328,7 +335,7 @@ class TokenFeed(EffectFeed):
             command_id = command.nonce
             command = cmd.OpenTokenSession(command.nonce, self._token.id)
         else:
-            running_totals = accumulate(map(work_of, paced(command.operations)))
+            running_totals = accumulate(map(work_of, with_keep_alive(command.operations)))
             if any(total > BATCH_WORK for total in running_totals) or not 0 <= command.sequence < 2**62:
                 raise WireError("protocol", "it has sent an invalid batch: too large, or with a bad sequence number")
             if not self._owns_session(command):
@@ -337,7 +344,7 @@ class TokenFeed(EffectFeed):
             if command_id not in self._awaited_commands:  # a resent batch adds no ids
                 leases, requests = cmd.opened_by(command.operations)
                 self._count_ids(len(leases) + len(requests))
-            operations = [*map(self._checked, paced(command.operations))]
+            operations = [*map(self._checked, with_keep_alive(command.operations))]
             batch_class = cmd.TimedBatch if any(each.needs_time() for each in operations) else cmd.Batch
             command = batch_class(*command_id, command.acknowledged, operations)
         self._reserve(command_id, ITEM_BYTES + len(encoded))
@@ -436,20 +443,23 @@ class TokenFeed(EffectFeed):
 
 def check_encoded(operation: cmd.Operation, options: Options) -> None:
     """Raise `EncodingError` if a key or value of an operation is too large, or malformed."""
-    for key in paced(operation.named_keys()):
-        if len(key) > options.max_key_bytes:
-            raise EncodingError(f"a key has {len(key):,} bytes, more than the node's Options(max_key_bytes=...)")
+    limit = options.max_key_bytes
+    for key in with_keep_alive(operation.named_keys()):
+        if len(key) > limit:
+            raise EncodingError(f"a key has {len(key):,} bytes, more than the node's Options(max_key_bytes={limit})")
         if is_slow_key(key):
             raise EncodingError(f"a token may not {LONG_KEY.name}: use a shorter one")
         if not _is_key(key):
             raise EncodingError("these bytes are not a key")
     for part in cmd.parts_of(operation):
-        if any(len(name.encode()) > options.max_key_bytes for name in cmd.names_touched(part, "prefix", "entries")):
-            raise EncodingError("a prefix is longer than the node's Options(max_key_bytes=...)")
+        if any(len(name.encode()) > limit for name in cmd.names_touched(part, "prefix", "entries")):
+            raise EncodingError(f"a prefix is longer than the node's Options(max_key_bytes={limit})")
         for value in _values_of(part):
+            # A custom codec's label doesn't count. After `LABEL`, it has a length byte and up to 255 more.
             if len(value) > options.max_value_bytes + len(LABEL) + 256:
                 raise EncodingError(
-                    f"a value has {len(value):,} bytes, more than the node's Options(max_value_bytes=...)"
+                    f"a value has {len(value):,} bytes, more than the node's "
+                    f"Options(max_value_bytes={options.max_value_bytes})"
                 )
             if not is_value(value):
                 raise EncodingError("these bytes are not a value")

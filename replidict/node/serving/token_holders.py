@@ -1,4 +1,7 @@
-"""Checks the messages and values of connected processes that use an access token, and so are not trusted."""
+"""Checks the messages and values of connected processes that use an access token, and so are not trusted.
+
+A *pin* is a single key that a process copies besides its prefixes.
+"""
 
 from __future__ import annotations
 

@@ -154,7 +154,11 @@ class AttachedRunner(RemoteRunner):
         return self.copy.link
 
     def _connect(self) -> None:
-        """Connect to the node process, starting it if necessary, and retry until it accepts this program."""
+        """Connect to the node process, starting it if necessary, and retry until it accepts this program.
+
+        Each round sends a hello and reads the reply. It starts over if the `replidict` command's node had to be
+        replaced, or if the node was asked to leave because its peers differ. A refusal is raised only at the deadline.
+        """
         deadline = clock() + self._timeout
         hello = msg.encode(self._link.first_hello(in_use=False))
         has_asked_to_leave = False
@@ -172,7 +176,7 @@ class AttachedRunner(RemoteRunner):
                     body = unix.ask(sock, hello, max(deadline - clock(), GRACE))
                     reply = msg.decode_from_node(body) if body else None
                     if reply is not None and not self._replace_provisional(sock, reply):
-                        if not has_asked_to_leave and self._has_other_peers(reply):
+                        if not has_asked_to_leave and self._has_other_peers(reply):  # ask only once
                             has_asked_to_leave = True
                             with sock:
                                 exchange(sock, msg.Leave())
@@ -180,10 +184,10 @@ class AttachedRunner(RemoteRunner):
                         self._first_connection = sock
                         refusal = self._check_reply(reply)
                         if refusal is None:
-                            return
+                            return  # accepted, so the socket stays open
                         self._first_connection = None
                 sock.close()
-            if self._starting is None and clock() >= deadline:
+            if self._starting is None and clock() >= deadline:  # never give up while the node process is starting
                 if refusal is not None:
                     raise refusal
                 if own_start:
@@ -211,6 +215,7 @@ class AttachedRunner(RemoteRunner):
         """
         theirs = reply.settings if isinstance(reply, msg.Attached) else None
         ours = self._settings
+        # There is nothing to compare if either side has no settings, or if this program names no other node.
         if theirs is None or ours is None or (len(ours.founders) == 1 and ours.join is None):
             return False
         return (ours.founders, ours.join) != (theirs.founders, theirs.join)

@@ -3,6 +3,8 @@
 The decisions are pure functions. `Autopilot` gives them what this node has observed, and appends the result like any
 other change of the members: one at a time, and only with a majority. So a minority never repairs itself.
 
+A voter's *successor* is the member that takes over its vote. A leader's successor is the next leader.
+
 Rules:
 
 1. A member is *silent* while it doesn't answer the leader. If it has no connection to the leader, it is silent only

@@ -237,6 +237,7 @@ class Replay(StateMachine):
             if has_new_revision and self.stamp is not None:
                 self._written_at = self.stamp.time
             is_write = cmd.changes_state(entry.command) and not cmd.is_tick(entry.command)
+            # `rose_at` is kept only for a rise of the level that no write has followed.
             if has_new_revision or (is_write and self._limit == _NEVER):
                 self.rose_at = None
             elif self.level > old_level >= OLDEST.level and self.rose_at is None:

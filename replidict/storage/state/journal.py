@@ -35,7 +35,7 @@ from typing_extensions import override
 
 from replidict.fsm.leases import DEADLINE_ROW
 from replidict.fsm.outcomes import KeyChange
-from replidict.runtime.long_work import keep_alive, paced
+from replidict.runtime.long_work import keep_alive, with_keep_alive
 from replidict.storage import schema
 from replidict.storage.node_file import NodeFile
 from replidict.storage.schema import PAGE_ROWS, Damage, checked, named_row_crc, put, state_crc
@@ -187,7 +187,9 @@ class _AfterRestart(Overwrites, kw_only=True):
 
     @override
     def positions(self) -> Iterable[int]:
-        return (at for at, _ in groupby(heapq.merge(Overwrites.positions(self), paced(self.earlier.positions))))
+        return (
+            at for at, _ in groupby(heapq.merge(Overwrites.positions(self), with_keep_alive(self.earlier.positions)))
+        )
 
 
 _decode = msgspec.msgpack.Decoder(Overwrites).decode
@@ -355,11 +357,11 @@ class RowJournal:
             return
         self._has_seen_step = True
         record = Overwrites()
-        deadline_names = {position: name for name in paced(system_rows) if (position := _position_in(name))}
+        deadline_names = {position: name for name in with_keep_alive(system_rows) if (position := _position_in(name))}
         if self.takes_rows:
             (last_position,) = self._db.execute("SELECT coalesce(max(position), 0) FROM state").fetchone()
             for position in _if_scattered(
-                [position for position in paced(rows) if position <= last_position and position not in large]
+                [position for position in with_keep_alive(rows) if position <= last_position and position not in large]
             ):
                 row = rows[position]
                 if (value := row.value) is not None and len(value) <= VALUE_BYTES:
@@ -368,14 +370,14 @@ class RowJournal:
                     )
                     del rows[position]
             for position in _if_scattered(
-                [position for position in paced(deadline_names) if position <= last_position]
+                [position for position in with_keep_alive(deadline_names) if position <= last_position]
             ):
                 record.deadlines[position] = system_rows.pop(deadline_names.pop(position))
             # The journal only overwrites, so add a row for each key that had no deadline. Existing rows stay untouched.
-            put(self._db, *_ADD_DEADLINES, record.deadline_rows(paced(record.deadlines)))
+            put(self._db, *_ADD_DEADLINES, record.deadline_rows(with_keep_alive(record.deadlines)))
         # The remaining deadlines go to their rows, so cancel their older versions in the journal.
         record.deadlines |= {
-            position: None for position in paced(deadline_names) if self.overwrites.deadline_at(position)
+            position: None for position in with_keep_alive(deadline_names) if self.overwrites.deadline_at(position)
         }
         if record:
             self._append(record)
@@ -448,5 +450,5 @@ class RowJournal:
 
 def _if_scattered(positions: list[int]) -> Iterable[int]:
     """Return the positions in order, or none if they fill half of their pages, so that merging would save nothing."""
-    pages = len({at // PAGE_ROWS for at in paced(positions)})
-    return paced(sorted(positions)) if len(positions) < pages * PAGE_ROWS // 2 else ()
+    pages = len({at // PAGE_ROWS for at in with_keep_alive(positions)})
+    return with_keep_alive(sorted(positions)) if len(positions) < pages * PAGE_ROWS // 2 else ()

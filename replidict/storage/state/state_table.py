@@ -18,7 +18,7 @@ from replidict.fsm.key_map import MakeItem
 from replidict.fsm.loaded_state import LoadedState, ReplacedState
 from replidict.fsm.outcomes import Changes, Item, KeyChange, Session
 from replidict.fsm.values.codec import encode_large
-from replidict.runtime.long_work import free, keep_alive, paced
+from replidict.runtime.long_work import free, keep_alive, with_keep_alive
 from replidict.runtime.progress import Progress, no_progress, reported
 from replidict.storage import schema
 from replidict.storage.node_file import NodeFile
@@ -406,7 +406,7 @@ class StateTable:
         """Return the size of the buffered rows, counting only the last change to each."""
         rows = list(chain.from_iterable(changes.rows for changes in self.gathered))
         latest = _latest_by_position(rows, removed=[])
-        return sum(len(row.key) + len(row.value) for row in paced(latest.values()) if row.value is not None)
+        return sum(len(row.key) + len(row.value) for row in with_keep_alive(latest.values()) if row.value is not None)
 
     def _plan_step(self, least_rows: int, least_bytes: int) -> tuple[int, int]:
         """Return how many of the oldest batches a step in a large table writes, and how many pages that changes.
@@ -456,7 +456,7 @@ class StateTable:
         self.journal.take(latest, system_rows, self._large.referring)
         puts = _as_state_rows(latest)
         if self._large.waiting or self._large.referring:  # a row only refers to a large value, instead of holding it
-            puts = self._large.follow(changes, chain(latest, paced(removed)), puts)
+            puts = self._large.follow(changes, chain(latest, with_keep_alive(removed)), puts)
         if changes.system_rows:
             self._file.format.upgrade_to(SYSTEM_ROWS_LEVEL)
         deletions = Edits(removed=removed, names=removed_names, values=self._large.released)
@@ -499,7 +499,7 @@ class StateTable:
         reused_names = self._recorded_names.intersection(changed_names)
         if not reused_names:
             return False
-        self.leftover.names = [name for name in paced(self.leftover.names) if name not in reused_names]
+        self.leftover.names = [name for name in with_keep_alive(self.leftover.names) if name not in reused_names]
         return True
 
     def _postpone_overwrites(self, puts: list[StateRow]) -> list[StateRow]:
@@ -529,7 +529,7 @@ class StateTable:
     def record_edits(self, *, compress: bool = True) -> None:
         """Store the edits that are yet to be made, both `self.unfinished` and `self.leftover`, in the row 'unfinished'
         of the table `fact`. Delete that row if there are none. `compress` saves space, but takes time."""
-        self._recorded_names = set(paced(self.leftover.names))
+        self._recorded_names = set(with_keep_alive(self.leftover.names))
         edits = msgspec.structs.replace(self.leftover, rewritten=self.unfinished.rewritten)
         if not edits:
             self._file.db.execute("DELETE FROM fact WHERE name = 'unfinished'")
@@ -543,8 +543,8 @@ class StateTable:
 
 def _latest_by_position(rows: list[KeyChange], removed: list[int]) -> dict[int, KeyChange]:
     """Return the last change to each position, except for the `removed` positions."""
-    latest = dict(zip(map(attrgetter("position"), paced(rows)), rows, strict=True))
-    for position in latest.keys() & paced(removed):
+    latest = dict(zip(map(attrgetter("position"), with_keep_alive(rows)), rows, strict=True))
+    for position in latest.keys() & with_keep_alive(removed):
         del latest[position]
     return latest
 
@@ -553,7 +553,7 @@ def _as_state_rows(latest: dict[int, KeyChange]) -> list[StateRow]:
     """Return a row of the table `state` for each change that stores a value: the position, key, value, revision and
     checksum."""
     rows = []
-    for at, row in paced(latest.items()):
+    for at, row in with_keep_alive(latest.items()):
         if (value := row.value) is not None:
             key = row.key
             # `bytearray` is faster: `sqlite3` binds it directly, whereas `bytes` triggers an adapter lookup.
@@ -580,7 +580,7 @@ def _pages(changes: Changes, has_journal: bool) -> set[int]:
     these are enough to fill a step."""
     written: Iterable[KeyChange] = changes.rows
     if has_journal:  # it takes the short overwrites, so these change no page of the table
-        written = filterfalse(is_short_overwrite, paced(changes.rows))
+        written = filterfalse(is_short_overwrite, with_keep_alive(changes.rows))
     rows: Iterable[KeyChange | Item] = chain(written, changes.deleted)
     return {row.position // PAGE_ROWS for row in islice(rows, STEP_PAGES * PAGE_ROWS)}
 

@@ -82,6 +82,7 @@ class _Connection(sqlite3.Connection):
     def execute(self, sql: str, parameters: Any = ()) -> sqlite3.Cursor:
         """Execute a statement. A commit takes simulated time."""
         cursor = super().execute(sql, parameters)
+        # Outside a transaction, an INSERT commits by itself.
         if sql == "COMMIT" or (sql.startswith("INSERT") and not self.in_transaction):
             self.disk.latency()
         return cursor
@@ -604,7 +605,7 @@ class Machine:
         elif (due := self.node.idle_until()) == -inf:
             # A node that always requests its next step immediately must not freeze simulated time.
             pause = 0.0 if self._idle_steps < SPIN else min(0.01, 0.0005 * (self._idle_steps - SPIN))
-            self.cluster.counters["spins"] += self._idle_steps == SPIN
+            self.cluster.counters["spins"] += 1 if self._idle_steps == SPIN else 0
             self._schedule_at(now + pause)
         else:
             since, reading, rate = self._clock[-1]
