@@ -8,8 +8,9 @@ import pickle
 import pytest
 
 from replidict import ReplicatedDict, aio
+from replidict.api.internals import let_attach
 from tests.support.aio import in_a_loop, never_blocks_a_loop
-from tests.support.clusters import QUICK, alone, free_addresses
+from tests.support.clusters import QUICK, alone, free_addresses, standing_still
 from tests.support.internals import copy_of
 
 
@@ -100,11 +101,14 @@ async def test_opening_loads_the_copy(tmp_path):
 
 
 def test_wait_ready_without_time_returns_false(tmp_path):
-    """`wait_ready(0)` does not raise an error just because the copy is not loaded yet."""
-    with alone(tmp_path / "d", "attached", timeout=60):
+    """While the copy is not loaded yet, `wait_ready(0)` returns False instead of raising an error."""
+    with ReplicatedDict(tmp_path / "d", timeout=60) as node:
+        let_attach(node)
         for wait_ready in (lambda d: d.wait_ready(0), lambda d: asyncio.run(d.aio.wait_ready(0))):
             with ReplicatedDict.attach(tmp_path / "d", timeout=60) as d:
-                assert wait_ready(d) in (False, True)  # True if the node answered before this thread looked
+                with standing_still(node):  # so that the node can't send the copy
+                    assert not copy_of(d).is_readable
+                    assert wait_ready(d) is False
                 assert d.wait_ready()
 
 

@@ -308,8 +308,8 @@ IN_USE: dict[str, tuple[Callable[[Dict], Any], Callable[[Any], object]]] = {
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", IN_USE)
 def test_what_is_in_use_keeps_its_dict_open(open_dict: Opener, name: str) -> None:
-    """A dict that the program doesn't close stays open while anything refers to it, even if that is only a watch, a
-    lock or a lease. Then it is closed, with a `ResourceWarning` that names its directory or its node."""
+    """Unless the program closes it, a dict stays open while anything refers to it, even if that is only a watch, a lock
+    or a lease. Then it is closed, with a `ResourceWarning` that names its directory or its node."""
     get, works = IN_USE[name]
     used = [get(open_dict())]
     gc.collect()

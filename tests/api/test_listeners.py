@@ -76,8 +76,8 @@ async def test_a_coroutine_is_awaited_and_may_use_the_dict(any_dict, monkeypatch
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_after_falling_behind_it_gets_the_differences(tmp_path, kind):
-    """A listener that falls behind the history gets one event for each key that differs from what it last saw,
-    including deleted keys. It then continues with new changes."""
+    """If a listener falls behind the history, it gets one event for each key that has changed or was deleted since it
+    last saw that key. It then continues with new changes."""
     events = Events()
     may_continue = threading.Event()
     with alone(tmp_path / "d", kind, options=FORGETFUL, timeout=60) as d:

@@ -329,8 +329,8 @@ def test_a_lost_lock_can_be_acquired_again(d: Dict) -> None:
 
 
 def test_a_lost_lock_is_reported_without_the_cluster() -> None:
-    """A holder that is cut off from all other nodes learns that its lock is lost: `lost` is set, callbacks run, and
-    `check` and `release` raise."""
+    """If a lock's holder is cut off from all other nodes, it learns that the lock is lost: `lost` is set, callbacks
+    run, and `check` and `release` raise."""
     called = threading.Event()
     with Cluster(3) as test_cluster, pytest.raises(LockLost), test_cluster[0].lock("cut", ttl=10) as held:
         held.on_lost(called.set)

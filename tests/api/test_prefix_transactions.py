@@ -159,8 +159,8 @@ def test_a_page_depends_on_the_range_that_it_covers(d, stale, rng):
 
 
 def test_a_page_has_the_own_writes_and_commits_only_if_it_is_still_right(d, rng):
-    """A page that a transaction reads with `scan` includes the transaction's own writes. If another write comes in
-    between, the transaction commits only if the page is still the same."""
+    """In a transaction, each page of `scan` includes the transaction's own writes. If another write comes in between,
+    the transaction commits only if the page is still the same."""
     keys = [f"a/{number}" for number in range(8)]
     for _ in range(50):
         d.clear()

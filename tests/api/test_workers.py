@@ -264,7 +264,7 @@ def test_invalid_arguments(d, wrong):
 
 
 def test_stop_waits_for_running_jobs_and_takes_no_more(d, start):
-    """A worker that is stopped during the first of two jobs lets that job finish, and leaves the second in the
+    """If a worker is stopped during the first of two jobs, it lets that job finish and leaves the second in the
     queue."""
     begun = threading.Event()
 

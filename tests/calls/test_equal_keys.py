@@ -147,7 +147,7 @@ def test_what_equals_no_key(d: ReplicatedDict[Any, Any], key: Any) -> None:
 
 @pytest.mark.parametrize(("stored", "asked"), EQUAL, ids=named)
 def test_what_stores_a_key_takes_no_other(d: ReplicatedDict[Any, Any], stored: Any, asked: Any) -> None:
-    """A method that stores a key refuses one that would come back as another type, even if there is an equal key."""
+    """If a key would be read back as another type, methods refuse to store it, even if the dict has an equal key."""
     d.clear()
     calls: list[Callable[[], object]] = [
         lambda: d.set(asked, 1), lambda: d.update({asked: 1}), lambda: d.add(asked, 1),

@@ -67,8 +67,8 @@ def test_nor_do_they_for_the_copied_keys_of_a_partial_copy(tmp_path, read):
 
 
 def test_a_transaction_that_only_reads_outlives_changes_to_what_it_has_read(dict_of_module):
-    """A transaction that only reads keeps seeing the state at which it began, even after a key that it has read is
-    changed."""
+    """A read-only transaction keeps seeing the state at which it began, even if a key changes after the transaction has
+    read it."""
     d = emptied(dict_of_module)
     d.update({"a": 1, "b": 2, "c": 3, 4: 4, "e/1": 5})
     with d.transaction() as t:

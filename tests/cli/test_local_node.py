@@ -92,16 +92,17 @@ def test_a_program_waits_for_a_provisional_node_that_cannot_answer_yet(stopped, 
     def ask(*_):
         asked.append(True)
         if len(asked) == 3:
-            loading.close()
-        return b"", []
+            loading.close()  # releases the lock
+        return b"", []  # no answer
 
     monkeypatch.setattr(opening, "_ask", ask)
-    opening.locked(stopped).close()  # returns after the third attempt instead of raising
+    opening.locked(stopped).close()
+    assert len(asked) == 3
 
 
 def test_a_stopped_node_keeps_the_limits_of_its_program(tmp_path, monkeypatch):
-    """A command that runs a stopped dict's node uses the limits that the dict's program last set, even after a reboot.
-    A URL overrides them, but only for its own command."""
+    """When a command runs the node of a stopped dict, it uses the limits last set by the dict's program, even after a
+    reboot. A URL overrides them, but only for its own command."""
     path = tmp_path / "d"
     monkeypatch.setattr("replidict.node.lifecycle.node_runner.boot_id", lambda: None)
     with ReplicatedDict(path, options=Options(max_dict_bytes=100_000, max_value_bytes=5 << 20, snapshot_retain=0)) as d:

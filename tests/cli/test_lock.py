@@ -26,15 +26,27 @@ from tests.support.serving import COMMAND, environment
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs process groups")]
 
-FAMILY = """sleep 600 & child=$!
+# Exit statuses of `replidict`.
+CONDITION_FAILED = 1
+USAGE_ERROR = 2
+NO_ANSWER = 6
+LOCK_BUSY = 75
+LOCK_LOST = 76
+NOT_EXECUTABLE = 126
+NOT_FOUND = 127
+INTERRUPTED = 128 + 2  # SIGINT
+KILLED = 128 + 9  # SIGKILL
+TERMINATED = 128 + 15  # SIGTERM
+
+PROCESS_TREE = """sleep 600 & child=$!
     step=$(timeout 600 sh -c 'sleep 600 > /dev/null & echo $!')
     daemon=$(setsid sh -c 'sleep 600 > /dev/null & echo $!')
     echo $$ $child $step $daemon; wait"""
 """A script that prints the ids of itself, its child, an orphan in another process group, and a daemon."""
 if sys.platform != "linux":
-    FAMILY = "sleep 600 & echo $$ $!; wait"  # processes outside the group can't be found there
+    PROCESS_TREE = "sleep 600 & echo $$ $!; wait"  # processes outside the group can't be found there
 
-AGING = """if True:
+REPLIDICT_WITH_AGING_LEASE = """if True:
     import functools, threading
     from replidict.cli import lock, main
 
@@ -86,51 +98,54 @@ def wait_until_gone(pids):
 
 
 def test_streams_token_and_status(d, start):
-    """The command has the lock, its token, and the streams and descriptors of `replidict`, which exits with its status.
-    Processes that it leaves behind are ended before the lock is released."""
+    """The command runs under the lock, and gets the lock's token and the streams and descriptors of `replidict`, which
+    exits with the command's status. Processes that the command leaves behind are ended."""
     reading, writing = os.pipe()
     script = f"""trap '' TERM; sleep 600 & echo $! $REPLIDICT_LOCK_TOKEN; cat; echo err >&2; echo 3 >/dev/fd/{writing}
         exit 42"""
-    with open(reading) as third:
+    with open(reading) as extra_pipe:
         process = start(d, script, pass_fds=[writing])
         os.close(writing)
         child, token = process.stdout.readline().split()
         assert [(each.name, each.token, each.info) for each in d.locks()] == [("job", int(token), "sh")]
-        assert process.communicate("in", 60) == ("in", "err\n") and third.read() == "3\n"
+        assert process.communicate("in", 60) == ("in", "err\n") and extra_pipe.read() == "3\n"
     assert process.returncode == 42 and not d.locks()
     wait_until_gone([child])
 
 
 def test_no_key_is_copied(d):
+    """`replidict lock` connects to the cluster without copying any of the dict's keys."""
     with lock_module.connect_without_copy([d.status().address], 60, {}) as connected:
         assert copy_of(connected).prefixes == ()
 
 
 def test_a_lock_that_somebody_else_holds(d, start):
-    """Without the lock, the command is not run and the status is 75. A waiter that is terminated leaves the queue."""
+    """If the lock is not free in time, the command is not run, and the error describes the holder. A waiter that is
+    terminated leaves the queue, and the remaining waiter runs its command once the lock is released."""
     with d.lock("job", info="by hand"):
         for options in (["--no-wait"], ["--wait", "0.01"]):
             done = run(d, "lock", "job", *options, "--", "false")
-            assert done.exit_code == 75 and "by hand" in done.stderr
+            assert done.exit_code == LOCK_BUSY and "by hand" in done.stderr
         leaving = start(d, "echo ran", "--ttl", "600")
         staying = start(d, "echo ran")
         wait_until(lambda: d.locks()[0].waiters == 2, "both wait")
         leaving.terminate()
-        assert (leaving.wait(60), leaving.stdout.read(), d.locks()[0].waiters) == (143, "", 1)
+        assert (leaving.wait(60), leaving.stdout.read(), d.locks()[0].waiters) == (TERMINATED, "", 1)
     assert (staying.wait(60), staying.stdout.read()) == (0, "ran\n")
 
 
 def test_other_failures_have_other_statuses(d, tmp_path):
-    """A cluster that can't be reached, a command that can't be run and a wrong command line never look like 75."""
-    quickly = ["lock", "job", "--no-wait", "--timeout", "0.3", "--", "true"]
-    assert run(free_addresses(1)[0], *quickly).exit_code == 6
+    """An unreachable cluster, a command that can't be run and a wrong command line each have their own exit status, so
+    none is mistaken for a busy lock."""
+    lock_without_waiting = ["lock", "job", "--no-wait", "--timeout", "0.3", "--", "true"]
+    assert run(free_addresses(1)[0], *lock_without_waiting).exit_code == NO_ANSWER
     with without_a_quorum(tmp_path) as alone:
-        assert run(alone, *quickly).exit_code == 6
-    assert run(d, "lock", "job", "--", tmp_path / "absent").exit_code == 127
-    assert run(d, "lock", "job", "--", tmp_path).exit_code == 126
+        assert run(alone, *lock_without_waiting).exit_code == NO_ANSWER
+    assert run(d, "lock", "job", "--", tmp_path / "absent").exit_code == NOT_FOUND
+    assert run(d, "lock", "job", "--", tmp_path).exit_code == NOT_EXECUTABLE
     assert not d.locks()
     for wrong in (["job"], ["", "true"], ["job", "--no-wait", "--wait", "1", "true"], ["job", "--ttl", "inf", "true"]):
-        assert run(d, "lock", *wrong).exit_code == 2
+        assert run(d, "lock", *wrong).exit_code == USAGE_ERROR
     assert "write -- before" in run(d, "lock", "job", "ls", "-l").stderr
 
 
@@ -144,16 +159,16 @@ def test_signals_are_passed_on(d, start):
         print("ready", flush=True)
         while True:
             print(signal.Signals(signal.sigwait(numbers)).name, flush=True)"""
-    process = start(d, [sys.executable, "-c", program], preexec_fn=default_signals)
+    process = start(d, [sys.executable, "-c", program], preexec_fn=restore_default_signals)
     assert process.stdout.readline() == "ready\n"
     for name in names:
         process.send_signal(signal.Signals[f"SIG{name}"])
         assert process.stdout.readline() == f"SIG{name}\n"
     process.terminate()
-    assert process.wait(60) == 143 and not d.locks()
+    assert process.wait(60) == TERMINATED and not d.locks()
 
 
-def default_signals():
+def restore_default_signals():
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):  # they are ignored if the tests run in the background
         signal.signal(number, signal.SIG_DFL)
 
@@ -161,14 +176,15 @@ def default_signals():
 @needs_linux("the program `timeout`")
 def test_the_group_dies_with_replidict(d, start):
     """After `kill -9`, the command and its children are killed long before the lock expires, also under `timeout`."""
-    process = start(d, ["timeout", "600", "sh", "-c", f"trap '' TERM HUP; {FAMILY}"], "--ttl", "600")
+    process = start(d, ["timeout", "600", "sh", "-c", f"trap '' TERM HUP; {PROCESS_TREE}"], "--ttl", "600")
     pids = process.stdout.readline().split()
     os.killpg(process.pid, signal.SIGKILL)
     wait_until_gone(pids)
 
 
 def test_a_step_may_clean_up_after_sigterm(d, start):
-    """SIGTERM ends the script at once. Its step gets no second signal, and keeps the lock for as long as it needs."""
+    """SIGTERM ends a shell script at once, while the script's current step is still cleaning up. That step gets no
+    second signal, and `replidict` lets it finish."""
     step = f"""if True:
         import signal, subprocess
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
@@ -178,20 +194,24 @@ def test_a_step_may_clean_up_after_sigterm(d, start):
     process = start(d, ["sh", "-c", '"$@"; true', "sh", sys.executable, "-c", step])
     assert process.stdout.readline() == "ready\n"
     process.terminate()
-    assert (process.wait(60), process.stdout.read()) == (143, "0 set()\n")
+    # The step prints the status of its `sleep`, and its pending signals.
+    assert (process.wait(60), process.stdout.read()) == (TERMINATED, "0 set()\n")
 
 
 def test_a_step_that_ignores_sigterm_is_killed_in_the_end(d, monkeypatch):
-    """Otherwise, a job under `timeout` would keep the lock for ever."""
+    """If a script's step ignores SIGTERM, it is killed after `CLEAN_UP_SECONDS`, and the lock is released. Otherwise, a
+    job under `timeout` would keep the lock for ever."""
     monkeypatch.setattr("replidict.cli.lock.CLEAN_UP_SECONDS", 0.1)
+    # `replidict` runs in this process, so the step sends SIGTERM to it.
     script = f"(trap '' TERM; kill {os.getpid()}; exec sleep 600) & wait"
-    assert run(d, "lock", "job", "--", "sh", "-c", script).exit_code == 143
+    assert run(d, "lock", "job", "--", "sh", "-c", script).exit_code == TERMINATED
     assert not d.locks()
 
 
-@pytest.mark.parametrize(("target", "status"), [("command", 130), ("replidict", -signal.SIGINT)])
+@pytest.mark.parametrize(("target", "status"), [("command", INTERRUPTED), ("replidict", -signal.SIGINT)])
 def test_only_an_interrupted_replidict_dies_of_sigint(d, start, target, status):
-    """If SIGINT was for the command alone, the caller goes on. Bash would stop if this happened in `$(...)`."""
+    """`replidict` dies of SIGINT only if it got that signal itself. If only the command got it, `replidict` exits
+    normally with status 130, so that a calling Bash script continues."""
     process = start(d, ["sh", "-c", "echo $$; exec sleep 600"])
     command = int(process.stdout.readline())
     os.kill(command if target == "command" else process.pid, signal.SIGINT)
@@ -205,13 +225,14 @@ def parent_of(pid):
 @pytest.mark.parametrize("victim", ["replidict", "watchdog", "command"])
 @needs_linux("a subreaper")
 def test_no_descendant_is_left_when_the_lock_is_released(d, start, victim):
-    """Whichever of the three processes is ended from outside, all descendants have ended before the next holder."""
-    process = start(d, FAMILY, "--ttl", "600")
+    """If `replidict`, its watchdog or the command is ended by a signal, all of the command's processes have ended
+    before the next holder gets the lock."""
+    process = start(d, PROCESS_TREE, "--ttl", "600")
     pids = process.stdout.readline().split()
     pid, number, status = {
-        "replidict": (process.pid, signal.SIGTERM, 143),
-        "watchdog": (parent_of(pids[0]), signal.SIGKILL, 76),
-        "command": (int(pids[0]), signal.SIGKILL, 137),
+        "replidict": (process.pid, signal.SIGTERM, TERMINATED),
+        "watchdog": (parent_of(pids[0]), signal.SIGKILL, LOCK_LOST),
+        "command": (int(pids[0]), signal.SIGKILL, KILLED),
     }[victim]
     os.kill(pid, number)
     with d.lock("job"):
@@ -221,26 +242,30 @@ def test_no_descendant_is_left_when_the_lock_is_released(d, start, victim):
 
 @needs_linux("F_SETSIG")
 def test_replidict_and_its_watchdog_are_killed_together(d, start):
-    """The kernel then kills the command's process group."""
+    """If both `replidict` and its watchdog are killed, the kernel kills the command's process group."""
     process = start(d, "sleep 600 & echo $$ $!; wait", "--ttl", "600")
     pids = process.stdout.readline().split()
-    process.send_signal(signal.SIGSTOP)
+    process.send_signal(signal.SIGSTOP)  # so that it can't react to the death of its watchdog
     wait_until(lambda: state_of(process.pid) == "stopped", "it is stopped")
-    os.kill(parent_of(pids[0]), signal.SIGKILL)
+    watchdog = parent_of(pids[0])
+    os.kill(watchdog, signal.SIGKILL)
     process.kill()
     wait_until_gone(pids)
 
 
 @needs_linux("a subreaper")
 def test_only_a_daemon_outlives_a_command_that_ends_normally(d, start):
-    """So does a child that `replidict` has inherited, which is none of the command's."""
-    with subprocess.Popen(["sleep", "600"]) as stranger:
+    """When a command ends normally, its descendants are ended, except for a daemon. `replidict` also spares its own
+    children if they don't belong to the command."""
+    with subprocess.Popen(["sleep", "600"]) as unrelated_child:
         try:
-            assert run(d, "lock", "job", "--", "sh", "-c", "kill -9 $PPID; sleep 600").exit_code == 76
-            assert stranger.poll() is None
+            # `replidict` runs in this process, and cleans up after the command has killed its parent, the watchdog.
+            assert run(d, "lock", "job", "--", "sh", "-c", "kill -9 $PPID; sleep 600").exit_code == LOCK_LOST
+            assert unrelated_child.poll() is None
         finally:
-            stranger.kill()
-    process = start(d, FAMILY.removesuffix("wait"))
+            unrelated_child.kill()
+
+    process = start(d, PROCESS_TREE.removesuffix("wait"))
     *others, daemon = process.stdout.readline().split()
     assert process.wait(60) == 0 and state_of(int(daemon)) != "zombie"
     os.kill(int(daemon), signal.SIGKILL)
@@ -249,7 +274,8 @@ def test_only_a_daemon_outlives_a_command_that_ends_normally(d, start):
 
 @needs_linux("the program `setsid`")
 def test_a_daemon_that_is_still_starting(d, tmp_path, monkeypatch):
-    """The last line of a script starts a daemon, which gets its own session only after the script has ended."""
+    """A daemon is not killed while it is still starting. Here, it gets its own session only after the script that
+    started it has ended."""
     monkeypatch.setattr("replidict.cli.lock.LEFTOVER_SECONDS", 60.0)
     script = f"(while kill -0 $$; do sleep 0.05; done; sleep 0.2; exec setsid touch {tmp_path}/started) 2> /dev/null &"
     assert run(d, "lock", "job", "--", "sh", "-c", script).exit_code == 0
@@ -259,7 +285,8 @@ def test_a_daemon_that_is_still_starting(d, tmp_path, monkeypatch):
 @pytest.mark.parametrize("locale", [{}, {"LC_CTYPE": "C"}], ids=["as under cron", "C"])
 @needs_linux("a process's signals and first environment in /proc")
 def test_the_command_inherits_what_the_caller_gave(d, locale):
-    """Its environment, ignored and blocked signals and descriptors are the same as without the lock."""
+    """A command has the same environment, ignored and blocked signals and descriptors under `replidict lock` as without
+    it, except for the variable with the token."""
 
     def prepare():
         for number in (signal.SIGHUP, signal.SIGINT, signal.SIGCHLD):
@@ -278,12 +305,13 @@ def test_the_command_inherits_what_the_caller_gave(d, locale):
 
 
 def test_a_script_without_a_shebang(d, tmp_path):
-    """It is run by `sh`, also if it is found on the path. A binary for another machine is not."""
+    """A script without a shebang is run by `sh`, also if it is found on the path. A binary that can't be executed is
+    not passed to `sh`."""
     for name, content in [("script", b"exit $1\n"), ("binary", b"\x7fELF\0\0")]:
         (tmp_path / name).write_bytes(content)
         (tmp_path / name).chmod(0o755)
     assert run(d, "lock", "job", "--", "script", "42", PATH=str(tmp_path)).exit_code == 42
-    assert run(d, "lock", "job", "--", tmp_path / "binary").exit_code == 126
+    assert run(d, "lock", "job", "--", tmp_path / "binary").exit_code == NOT_EXECUTABLE
 
 
 def test_a_fenced_write(d):
@@ -291,33 +319,35 @@ def test_a_fenced_write(d):
     with d.lock("a:job") as held:
         fence = ["--fence", f"a:job:{held.token}"]
         assert run(d, "set", "key", "first", "--ttl", "600", *fence).exit_code == 0 and d.ttl("key") > 0
-        assert run(d, "set", "key", "second", "--if-absent", *fence).exit_code == 1
+        assert run(d, "set", "key", "second", "--if-absent", *fence).exit_code == CONDITION_FAILED
     for options in ([], ["--if-revision", d.versioned("key").revision]):
         late = run(d, "set", "key", "late", *options, *fence)
-        assert late.exit_code == 76 and "no longer" in late.stderr
+        assert late.exit_code == LOCK_LOST and "no longer" in late.stderr
     for wrong in ("job", "job:", ":1", "job:-1", "job:" + "9" * 19):
-        assert run(d, "set", "key", "wrong", "--fence", wrong).exit_code == 2
+        assert run(d, "set", "key", "wrong", "--fence", wrong).exit_code == USAGE_ERROR
     assert d["key"] == "first"
 
 
 def test_a_shared_lock(d):
     """With `--shared`, the command runs beside other shared holders, but not beside an exclusive one."""
-    for shared, options, status in [(True, ["--shared"], 0), (True, [], 75), (False, ["--shared"], 75)]:
+    for shared, options, status in [(True, ["--shared"], 0), (True, [], LOCK_BUSY), (False, ["--shared"], LOCK_BUSY)]:
         with d.lock("job", shared=shared):
             assert run(d, "lock", "job", "--no-wait", *options, "--", "true").exit_code == status
 
 
 def test_break_lock(d, start):
-    """`break-lock` kills the group at once."""
-    process = start(d, f"trap '' TERM; {FAMILY}", "--ttl", "600")
+    """When the lock is broken, the command's processes are killed, even if they ignore SIGTERM, and `replidict` says
+    why."""
+    process = start(d, f"trap '' TERM; {PROCESS_TREE}", "--ttl", "600")
     pids = process.stdout.readline().split()
     assert d.break_lock("job", token=d.locks()[0].token, timeout=30)
-    assert process.wait(60) == 76 and "break_lock" in process.stderr.read()
+    assert process.wait(60) == LOCK_LOST and "break_lock" in process.stderr.read()
     wait_until_gone(pids)
 
 
 def test_without_renewals(d, start):
-    """If the cluster hangs, the group gets SIGTERM after 0.7 ttl, and SIGKILL after 0.9 ttl."""
+    """If the cluster hangs, so that the lease is not renewed, the command gets SIGTERM after 0.7 of the ttl, and
+    SIGKILL after 0.9 of it."""
     program = """if True:
         import os, signal
         numbers = [signal.SIGUSR1, signal.SIGTERM]
@@ -331,9 +361,12 @@ def test_without_renewals(d, start):
             process.send_signal(signal.SIGUSR1)
             assert process.stdout.readline() == "SIGUSR1\n"
 
-    process = start(d, [sys.executable, "-c", program], "--ttl", "10000", program=[sys.executable, "-c", AGING])
+    process = start(
+        d, [sys.executable, "-c", program], "--ttl", "10000", program=[sys.executable, "-c", REPLIDICT_WITH_AGING_LEASE]
+    )
     pid = int(process.stdout.readline())
     with standing_still(d):
+        # Each number ages the lease by that many seconds: to 0.65, 0.7 and 0.9 of its ttl.
         print(6500, file=process.stdin, flush=True)
         expect_no_signal()
         print(500, file=process.stdin, flush=True)
@@ -341,30 +374,38 @@ def test_without_renewals(d, start):
         expect_no_signal()
         print(2000, file=process.stdin, flush=True)
         wait_until_gone([pid])
-    assert process.wait(60) == 76
+    assert process.wait(60) == LOCK_LOST
 
 
 def test_exiting_with_0_for_lack_of_renewals_is_no_success(d, start):
-    """The command has got SIGTERM, so it may not have finished its work."""
-    process = start(d, f"trap 'exit 0' TERM; {FAMILY}", "--ttl", "10000", program=[sys.executable, "-c", AGING])
+    """If the command gets SIGTERM because the lease was not renewed, `replidict` reports a lost lock even if the
+    command exits with 0. The command may not have finished its work."""
+    process = start(
+        d,
+        f"trap 'exit 0' TERM; {PROCESS_TREE}",
+        "--ttl",
+        "10000",
+        program=[sys.executable, "-c", REPLIDICT_WITH_AGING_LEASE],
+    )
     pids = process.stdout.readline().split()
     with standing_still(d):
-        print(7000, file=process.stdin, flush=True)
+        print(7000, file=process.stdin, flush=True)  # ages the lease to 0.7 of its ttl
         wait_until_gone(pids)
-    assert process.wait(60) == 76 and "exited with status 0" in process.stderr.read()
+    assert process.wait(60) == LOCK_LOST and "exited with status 0" in process.stderr.read()
 
 
 def test_a_paused_replidict(d, start):
-    """The group is killed even if `replidict` itself is paused."""
+    """If `replidict` is paused and can't renew its lease, the command's processes are still killed. Once it is resumed,
+    it reports a lost lock."""
     for _ in range(10):  # on a machine that stalls, so short a ttl can run out before the script has printed
-        process = start(d, FAMILY, "--ttl", "2")
+        process = start(d, PROCESS_TREE, "--ttl", "2")
         if pids := process.stdout.readline().split():
             break
-        assert process.wait(60) == 76
+        assert process.wait(60) == LOCK_LOST
     process.send_signal(signal.SIGSTOP)
     wait_until_gone(pids)
     process.send_signal(signal.SIGCONT)
-    assert process.wait(60) == 76
+    assert process.wait(60) == LOCK_LOST
 
 
 @needs_linux("the program `setsid`")
@@ -372,22 +413,27 @@ def test_a_terminal(d, tmp_path):
     """In an interactive shell, the command reads the terminal, also in a pipeline, and Ctrl-Z, `fg` and Ctrl-C work."""
     import pty
 
-    ours, theirs = pty.openpty()
+    terminal, shell_side = pty.openpty()
     settings = environment({"REPLIDICT_NODE": d.status().address, "PS1": "prompt> ", "HISTFILE": "", "TERM": "dumb"})
     bash = ["setsid", "--ctty", "bash", "--norc", "-i"]
-    shell = subprocess.Popen(bash, stdin=theirs, stdout=theirs, stderr=theirs, env=settings, preexec_fn=default_signals)
-    os.close(theirs)
+    shell = subprocess.Popen(
+        bash, stdin=shell_side, stdout=shell_side, stderr=shell_side, env=settings, preexec_fn=restore_default_signals
+    )
+    os.close(shell_side)
 
     def send(keys, *expected):
-        os.write(ours, keys.encode())
+        """Type the keys, and wait until the terminal has shown all expected texts."""
+        os.write(terminal, keys.encode())
         seen = ""
         while not all(each in seen for each in expected):
-            assert select.select([ours], [], [], 30)[0], f"no {expected} in {seen!r}"
-            seen += os.read(ours, 4096).decode()
+            assert select.select([terminal], [], [], 30)[0], f"no {expected} in {seen!r}"
+            seen += os.read(terminal, 4096).decode()
 
     echo = f"{COMMAND} lock job -- sh -c 'echo ready$?; while read line; do echo got-$line; done'"
     try:
         send("set -o pipefail; echo begun$?\n", "begun0")
+
+        # The command reads the terminal, is suspended by Ctrl-Z (\x1a), resumed, and ended by Ctrl-C (\x03).
         for pipeline in ("", " | cat"):
             send(f"{echo}{pipeline}\n", "ready0")
             send("one\n", "got-one")
@@ -397,13 +443,20 @@ def test_a_terminal(d, tmp_path):
             send("\x03", "prompt> ")
             send("echo status-$?\n", "status-130")
             assert not d.locks()
+
+        # The caller gets the terminal back afterwards.
         send(f"sh -c '{COMMAND} lock job -- true; echo done$?; read line; echo back-$line'\n", "done0")
         send("three\n", "back-three")
-        (script := tmp_path / "script").write_text(f"{echo}; echo next step")
+
+        # Ctrl-C ends the calling script, too.
+        script = tmp_path / "script"
+        script.write_text(f"{echo}; echo next step")
         send(f"bash {script}\n", "ready0")
         send("\x03", "prompt> ")
-        send("echo status-$?\n", "status-130")  # Ctrl-C has ended the calling script, too
+        send("echo status-$?\n", "status-130")
         assert not d.locks()
+
+        # It also does so while `replidict` waits for the lock.
         with d.lock("job"):
             send(f"bash {script}\n")
             wait_until(lambda: d.locks()[0].waiters == 1, "it waits for the lock")
@@ -411,7 +464,7 @@ def test_a_terminal(d, tmp_path):
             send("echo status-$?\n", "status-130")
             assert d.locks()[0].waiters == 0
     finally:
-        os.close(ours)
+        os.close(terminal)
         shell.kill()
         shell.wait()
 
@@ -429,6 +482,7 @@ def test_commands_never_overlap(tmp_path, start):
     journal.touch()
 
     def runs():
+        """Return the token, the pid of `replidict` and the pid of the command, for each run so far."""
         return [line.split() for line in journal.read_text().splitlines()]
 
     with processes(tmp_path) as nodes:
@@ -436,21 +490,22 @@ def test_commands_never_overlap(tmp_path, start):
         contenders = []
 
         def has_new_holder(count):
+            """Keep two contenders running. Returns whether more than `count` commands have run."""
             contenders[:] = [each for each in contenders if each.poll() is None]
             contenders.extend(start(addresses, script, "--ttl", "2") for _ in range(2 - len(contenders)))
             return len(runs()) > count
 
         wait_until(lambda: has_new_holder(0), "a command runs")
-        for victims, kills_holder in [(0, True), (1, True), (2, False)]:
+        for nodes_to_kill, kills_holder in [(0, True), (1, True), (2, False)]:
             count = len(runs())
             _, holder, command = runs()[-1]
-            for node in rng.sample(nodes, victims):
+            for node in rng.sample(nodes, nodes_to_kill):
                 node.kill()
             for each in contenders:
                 if each.pid == int(holder) and kills_holder:
                     each.kill()
             if not kills_holder:
-                wait_until_gone([command])
+                wait_until_gone([command])  # without a majority, the lock is lost
             start_all(nodes)
             wait_until(lambda: has_new_holder(count), "the next command runs")  # noqa: B023
     tokens = [token for token, *_ in runs()]

@@ -326,8 +326,7 @@ def test_what_is_refused_beside_it(disks: list[Path], other: str, status: int, m
 
 
 def test_what_is_refused_itself(disks: list[Path]) -> None:
-    """A disk that a node would refuse to open can't be recovered: one that is superseded, damaged or without a
-    database."""
+    """`recover` refuses a directory that is superseded, damaged or without a database, just as a node would."""
     superseded, damaged, emptied = disks
     (superseded / "superseded").write_text("Its cluster goes on elsewhere")
     with closing(sqlite3.connect(damaged / FILE_NAME, isolation_level=None)) as db:

@@ -185,7 +185,7 @@ assert [name for name, each in pickled.items() if pickle.loads(each) is not geta
     ("release", "first"), [("0.8.0", "Reverted"), *((each, "Codec") for each in old_release.PEERS)]
 )
 def test_a_fresh_process_finds_every_class_that_a_release_has_pickled(release, first):
-    """A process that has not imported replidict yet can load every public class that an earlier release has pickled,
-    even if the first pickle names a module that no longer exists."""
+    """Every public class can be loaded from an earlier release's pickle, in a process that has not imported replidict
+    yet. This holds even if the first pickle names a module that no longer exists."""
     pickled = subprocess.check_output([sys.executable, "-c", DUMP], cwd=old_release.sources(release))
     subprocess.run([sys.executable, "-c", LOAD, first], input=pickled, cwd=old_release.ROOT, check=True)

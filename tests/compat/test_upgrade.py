@@ -294,8 +294,8 @@ def test_an_unfinished_upgrade_cuts_off_no_program(make: Nodes) -> None:
 
 @pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
 def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes, release: str) -> None:
-    """A cluster that an old node and a new one with `max_feature_level` create together reaches the old release's level
-    while the old node leads."""
+    """An old node and a new node create a cluster together, and the old one leads. The new node's `max_feature_level`
+    is the old release's level, and the cluster reaches that level."""
     first, second = own_addresses(2)
     old = make.new(release, first, [second])
     new = make.new(None, second, [first])

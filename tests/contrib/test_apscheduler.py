@@ -432,7 +432,7 @@ def test_a_scheduler_that_shuts_down_does_not_lead(replidict_dict):
 
 
 def test_a_store_may_open_its_dict(tmp_path: Path) -> None:
-    """A store that is given the arguments of a dict opens and closes that dict each time its scheduler runs. Giving
+    """If a store is given the arguments of a dict, it opens and closes that dict each time its scheduler runs. Giving
     both a dict and arguments, or neither, is refused."""
     store = ReplidictJobStore(path=tmp_path / "jobs", leader="jobs", pickle=True)
     for _ in range(2):

@@ -65,7 +65,7 @@ def test_a_shelve_is_copied(tmp_path: Path) -> None:
 
 
 def test_what_is_there_stays(tmp_path: Path) -> None:
-    """A key that the dict already has keeps its value, so the copy can be repeated."""
+    """If the dict already has a key, the key keeps its value, so the copy can be repeated."""
     with diskcache.Cache(str(tmp_path / "cache")) as cache:
         cache["a"] = 1
         cache["b"] = 2

@@ -308,9 +308,8 @@ def test_only_the_first_requests_may_have_long_texts(machine, monkeypatch):
 
 
 def test_unacknowledged_results_are_limited(machine, monkeypatch):
-    """The results that the state machine keeps for a token are limited in bytes, per batch and across all of the
-    token's sessions. The number of replies kept per session is limited too.
-    """
+    """The state machine limits how many bytes of results it keeps for a token, per batch and across all of the token's
+    sessions. The number of replies kept per session is limited too."""
     monkeypatch.setattr(guard, "RESULT_BYTES_MAX", 10_000)
     large = cmd.SetDefault(encode_key("own/a"), encode(b"x" * 3000))
     sessions = [Session(machine) for _ in range(5)]

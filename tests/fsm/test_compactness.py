@@ -63,9 +63,7 @@ def test_a_snapshot_shares_what_has_not_changed():
 
 @pytest.mark.parametrize("ttl_ms", [None, 10**9])
 def test_the_size_covers_the_memory(ttl_ms):
-    """The size that the dict reports is an upper bound for the memory that its keys take, and the memory is more than
-    70 % of it. Each key is written twice.
-    """
+    """The dict's keys take between 70 % and 100 % of its reported size in memory. Each key is written twice."""
     machine = new_state_machine()
     apply_next(machine, cmd.encode(cmd.RaiseLevel(6)))
     tracemalloc.start()

@@ -103,9 +103,9 @@ def holder(log):
 
 
 def test_a_job_is_passed_to_each_waiting_worker_once_per_attempt():
-    """A job that a worker passes on goes to another waiting worker that hasn't tried it, preferably one that has never
-    passed a job on. Once all have tried, it is delayed. Skipped workers keep their place for other jobs.
-    """
+    """When a worker passes a job on, the job goes to another waiting worker that hasn't tried it. Workers that have
+    never passed a job on are preferred. Once all have tried, it is delayed. Skipped workers keep their place for other
+    jobs."""
     log = new_log(5)
     for operation in (PUT, take(1), take_as(2, 10), take_as(3, 20), take(4), take_as(5, 20)):
         log.perform(operation)

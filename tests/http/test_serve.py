@@ -94,13 +94,17 @@ def test_the_exercise(tmp_path: Path) -> None:
 def test_a_member_may_name_itself_in_join(tmp_path: Path) -> None:
     """An existing member starts although `--join` names its own address, as happens when all machines use the same
     `--join`."""
-    with solo(tmp_path) as (founder, raft, _):
+    with solo(tmp_path) as (founder, raft, url):
+        wait_until_ready(url)
+        node_id = status(url)["node_id"]
         assert founder.end(signal.SIGTERM) == 0
-    node = Serve(
-        tmp_path, "solo", f"--addr=localhost:{raft}", f"--http=:{free_ports(1)[0]}", f"--join=localhost:{raft}"
-    )
+    (http,) = free_ports(1)
+    url = f"http://localhost:{http}"
+    node = Serve(tmp_path, "solo", f"--addr=localhost:{raft}", f"--http=:{http}", f"--join=localhost:{raft}")
     with killed_at_exit([node]):
         node.start()
+        wait_until_ready(url)
+        assert status(url)["node_id"] == node_id
 
 
 def test_peers_beside_a_cluster_are_told_to_join(tmp_path: Path) -> None:

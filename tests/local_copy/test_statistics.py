@@ -112,7 +112,7 @@ def test_a_node_counts_what_it_does(tmp_path: Path) -> None:
 
 
 def test_a_restart_is_no_write(tmp_path: Path) -> None:
-    """The data that a node loads from its disk at a restart is not counted as writes."""
+    """When a node restarts, loading the data from its disk does not count as writes."""
     with ReplicatedDict[str, str](tmp_path / "d") as d:
         d.update({f"{number}": "x" * 1000 for number in range(100)})
         assert disk_bytes_of(d) > 100_000

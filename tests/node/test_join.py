@@ -172,7 +172,7 @@ def test_a_node_of_another_cluster_does_not_join(tmp_path: Path) -> None:
 
 
 def test_a_founder_that_never_met_the_others(tmp_path: Path, stack: ExitStack) -> None:
-    """A founder that has never met the others can be restarted with a join= that names another founder, who needs its
+    """If a founder has never met the others, it can be restarted with a join= that names another founder, who needs its
     vote. A new node that was first started with peers= by mistake can also be restarted with join=."""
     *founders, newcomer = free_addresses(4)
     open_member(tmp_path, founders, 1).close()
@@ -212,7 +212,8 @@ def test_a_cluster_of_one_is_not_the_one_of_its_peers(tmp_path: Path, share: boo
 
 
 def test_a_cluster_that_has_shrunk_knows_its_peers(tmp_path: Path) -> None:
-    """If a node's only peer joined it and was removed later, the node can still be opened with peers=."""
+    """A node's only peer joins it and is removed later. The node can still be opened with a peers= that names the
+    removed peer. It stays the only voter, and accepts writes."""
     own, other = free_addresses(2)
     with ReplicatedDict[Any, Any](tmp_path / "first", address=own) as first:
         with open_joining(tmp_path, other, first) as second:
@@ -220,7 +221,9 @@ def test_a_cluster_that_has_shrunk_knows_its_peers(tmp_path: Path) -> None:
             first.remove_peer(other, timeout=30)
         wait_until(lambda: voters(first) == [own], "it is alone")
     with ReplicatedDict[Any, Any](tmp_path / "first", address=own, peers=[other]) as first:
-        first["goes"] = "on"
+        first.set("key", "value", timeout=60)
+        assert first["key"] == "value"
+        assert voters(first) == [own]
 
 
 def test_an_interrupted_join(tmp_path: Path) -> None:

@@ -189,8 +189,8 @@ def test_it_can_be_turned_off(tmp_path):
 
 
 def test_purging_deleted_values(tmp_path):
-    """A directory that is restored from a backup has no trace of values that were deleted before the backup, as
-    docs/operations/security.md promises."""
+    """Values that were deleted before a backup leave no trace in the restored directory, as docs/operations/security.md
+    promises."""
     with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
         d["password"] = "hunter2"
         write_up_to(d, 30)

@@ -399,7 +399,7 @@ def follower_far_behind(root: Path) -> Iterator[tuple[Dict, Callable[[], None]]]
         yield next(d for d in others if d.status().is_leader), catch_up
 
 
-def test_rows_are_read_once_and_without_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_rows_of_an_intact_snapshot_are_read_only_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """From the leader's file to the follower's memory, Python reads the rows of an intact snapshot only once."""
     with follower_far_behind(tmp_path) as (_, catch_up):
         check_rows = Mock(wraps=snapshot.check_rows)

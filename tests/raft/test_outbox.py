@@ -159,8 +159,7 @@ def test_a_name_that_changes_hands_starts_afresh(
 
 
 def test_a_node_takes_the_name_that_the_configuration_gives_its_id() -> None:
-    """A node that is a member under another name than its address uses that name, and doesn't take itself for a
-    peer."""
+    """If a node's member name differs from its address, the node uses the name, and doesn't take itself for a peer."""
     with a_node("11") as a:
         append_configuration(a, "bcd", d=a.state.store.member.identity.node_id)
         assert a.state.address == "d:1"

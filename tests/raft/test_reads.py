@@ -145,7 +145,7 @@ def test_the_quickest_are_asked_first() -> None:
         assert asked() == "bc"
 
 
-def test_nobody_is_asked_when_nobody_waits() -> None:
+def test_waiting_reads_fail_when_the_leader_steps_down() -> None:
     """When a leader steps down, its waiting reads fail, and no further round is due."""
     with a_node("11") as a:
         make_leader(a)

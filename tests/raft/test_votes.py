@@ -173,8 +173,8 @@ def test_timeout_now(sender: str, term: int, stands: bool) -> None:
 
 @pytest.mark.parametrize(("has_led", "abstains"), [(False, True), (True, False)])
 def test_who_is_told_that_it_is_superseded_abstains(has_led: bool, abstains: bool) -> None:
-    """A node that is told that its cluster was recovered elsewhere abstains from elections for a while, unless it has
-    had a leader since its start."""
+    """When a node is told that its cluster was recovered elsewhere, it abstains from elections for a while, unless it
+    has had a leader since its start."""
     with a_node() as a:
         if has_led:
             a.elections.follow(a.peer("c"), 1)
@@ -372,8 +372,8 @@ def run_timeline(a: Parts, directory: Path, timeline: str, **other: Any) -> str:
     ],
 )
 def test_who_has_no_leader_for_long_is_left_behind(tmp_path: Path, timeline: str, refusal: str) -> None:
-    """A node that keeps being told that its cluster was recovered elsewhere stops after ten election timeouts without a
-    leader. A node that has a leader goes on, and answers that it has one."""
+    """If a node keeps being told that its cluster was recovered elsewhere, it stops after ten election timeouts without
+    a leader. A node that has a leader goes on, and answers that it has one."""
     with a_node() as a:
         reply = run_timeline(a, tmp_path, timeline)
         assert refusal in reply and bool(refusal) == bool(reply)

@@ -218,8 +218,8 @@ def test_the_whole_trace_is_shown_for_a_seed_that_passes(capsys: pytest.CaptureF
 
 
 def test_an_acknowledgement_may_come_after_its_entry_was_replaced() -> None:
-    """A leader that has not heard of its successor may be told that a follower has an entry, although the successor has
-    replaced it there by now. The simulator accepts this, because no majority can have had the entry."""
+    """A follower's acknowledgement may reach an old leader after the new leader has replaced that entry on the
+    follower. The simulator accepts this, because no majority can have had the entry."""
     with new_cluster(1, 5, Options()) as cluster:
         cluster.start()
         old_leader = wait_for_leader(cluster)

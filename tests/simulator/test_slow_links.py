@@ -164,9 +164,8 @@ def test_a_timeout_names_the_slow_link_to_the_node(cluster):
 
 
 def test_a_moment_without_a_leader_does_not_restart_the_wait(cluster):
-    """A program whose write is stuck on a bad link leaves that node in time, even if the node briefly has no leader
-    meanwhile.
-    """
+    """If a program's write is stuck on a bad link to a node, the program leaves that node in time, even if the node
+    briefly has no leader meanwhile."""
     listeners, leader, follower = start_with_listeners(cluster)
     program = connected(listeners, follower.address)
     wait(cluster, 1.0)

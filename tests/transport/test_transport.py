@@ -175,7 +175,7 @@ def test_dropped_nodes_stay_out(net: Net, caplog: pytest.LogCaptureFixture) -> N
 
 @pytest.mark.parametrize("mode", MODES)
 def test_the_first_message(net: Net, mode: Mode) -> None:
-    """A message that the engine sends as soon as it learns of a peer arrives first, on both sides."""
+    """If the engine sends a message as soon as it learns of a peer, that message arrives first, on both sides."""
     peers = addresses(2)
     hosts = [net.host(p, peers, mode) for p in peers]
     for host in hosts:

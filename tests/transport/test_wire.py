@@ -464,14 +464,15 @@ def test_recorded_session_can_not_be_replayed(mode: Mode, certificates: Certific
 
 
 def test_a_deliberate_close_is_recognized() -> None:
-    """A connection that the peer closes on purpose is distinguished from a lost one."""
+    """When the peer closes a connection on purpose, this is distinguished from a lost connection."""
     caller, called = pair(WITH_SECRET)
     called.receive(bytes(caller.session.encrypt(frame(CLOSE))))
     assert called.error is not None and (called.error.code, called.error.by_peer) == ("closed", True)
 
 
 def test_reasons_of_a_peer_are_fit_for_a_log() -> None:
-    """The reason that a peer gives is short enough for the log, and has no line breaks or other control characters."""
+    """A peer's stated reason is made fit for the log: it is short, and has no line breaks or other control
+    characters."""
     caller = End(HIGH, PLAIN, called=LOW)
     caller.receive(frame(peer_messages.encode(Refused("x\n", "\x1b[2Jowned\r\n" + "y" * 200))))
     assert caller.error is not None and caller.error.text.startswith("?[2Jowned??") and caller.error.code == "refused"

@@ -17,7 +17,7 @@ def max_feature_level():
 
 @pytest.fixture
 def node(tmp_path, request, max_feature_level):
-    """Its parameter is the limit of the dict."""
+    """A dict with a single node. The fixture's optional parameter is its `max_dict_bytes`."""
     options = replace(QUICK, max_dict_bytes=getattr(request, "param", None), max_feature_level=max_feature_level)
     with ReplicatedDict(
         tmp_path / "node", address=free_addresses(1)[0], secret=SECRET, options=options, timeout=60

@@ -19,6 +19,8 @@ from tests.contrib.celery.shop import TIMEOUT, app_for
 pytestmark = pytest.mark.slow
 
 LIMIT = 4 * 2**20
+SMALL_LIMIT = 2**20
+"""Values of `max_dict_bytes`, which tests pass to the fixture `node`."""
 
 
 @pytest.fixture
@@ -60,7 +62,7 @@ def test_nothing_overwrites_a_success(node, app):
     app.backend.mark_as_done("task", 1)
     other.mark_as_failure("task", ValueError())
     assert app.AsyncResult("task").get(TIMEOUT) == 1
-    assert 80_000 < node.ttl("celery/results/task") < 86_401
+    assert 80_000 < node.ttl("celery/results/task") < 86_401  # a day has 86,400 seconds
     app.AsyncResult("task").forget()
     assert app.AsyncResult("task").state == "PENDING"
 
@@ -177,7 +179,7 @@ def test_a_failed_cleanup_does_not_repeat_the_callback(node, app, monkeypatch):
     assert take_sent_arguments(app) == [[0]] and not node.scan("celery/chords/")
 
 
-@pytest.mark.parametrize("node", [2**20], indirect=True)
+@pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
 def test_a_backlog_leaves_room_to_finish_tasks(node, token_url):
     """When a backlog has made `send_task` raise `DictFull`, chords still finish. Retries and results also fit, even
     after a running task has sent all that it can."""
@@ -202,7 +204,7 @@ def test_a_backlog_leaves_room_to_finish_tasks(node, token_url):
     assert take_sent_arguments(app) == [large, 1]
 
 
-@pytest.mark.parametrize("node", [2**20], indirect=True)
+@pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
 @pytest.mark.parametrize("sender", ["program", "task"])
 def test_a_backlog_leaves_room_for_the_quota_of_results(node, app, sender):
     """A backlog of tasks leaves enough room for the results to fill their quota, even if no worker has set that quota
@@ -212,20 +214,25 @@ def test_a_backlog_leaves_room_for_the_quota_of_results(node, app, sender):
     with running(total) if sender == "task" else nullcontext(), pytest.raises(DictFull):
         for _ in range(100):
             total.delay(large)
-    assert node.status().dict_bytes > 0.6 * 2**20
+    # Senders may use about 90 % of the limit, minus the 25 % that are reserved for results.
+    assert node.status().dict_bytes > 0.6 * SMALL_LIMIT
+
+    # These results exceed their quota. It evicts only when it is full, so an eviction shows that all of it was usable.
     for number in range(20):
         app.backend.mark_as_done(f"task-{number}", large)
-    assert node.quotas()[0].evicted
+    (results_quota,) = node.quotas()
+    assert results_quota.evicted > 0
+
     with running(total):
-        total.delay(1)
+        total.delay(1)  # does not raise DictFull
 
 
-@pytest.mark.parametrize("node", [2**20], indirect=True)
-@pytest.mark.parametrize("share", [0.67, 0.91])
+@pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
+@pytest.mark.parametrize("share", [0.67, 0.91], ids=["no room for the quota of results", "over the 90 % for senders"])
 def test_a_short_backlog_needs_little_room(node, app, share):
     """A dict that is mostly full of other data still accepts some tasks, and has room for the results of all that it
     accepted."""
-    node["other"] = bytes(int(share * 2**20))
+    node["other"] = bytes(int(share * SMALL_LIMIT))
     with pytest.raises(DictFull):
         for _ in range(500):
             app.send_task("total", ["x" * 2000])

@@ -229,7 +229,7 @@ def test_closing_gives_messages_back(node, connection):
 
 
 def test_purging_leaves_what_workers_have(node, connection):
-    """A message that a worker holds is neither purged nor counted in the queue's length."""
+    """While a worker holds a message, the message is neither purged nor counted in the queue's length."""
     send(connection, "a", 1, 2, 3)
     Receiver(connection, "a", prefetch_count=1).next()
     channel = connection.default_channel

@@ -20,6 +20,8 @@ from tests.support.share import left_nothing_behind
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs fork")]
 
+MAX_DICT_BYTES = 2**20
+
 
 def run_a_bit_of_everything(shop):
     note = shop.note
@@ -165,7 +167,7 @@ def test_flower_lists_tasks(node, token_url, tmp_path, monkeypatch):
         wait_until(is_listed, "Flower lists the task")
 
 
-@pytest.mark.parametrize("node", [2**20], indirect=True)
+@pytest.mark.parametrize("node", [MAX_DICT_BYTES], indirect=True)
 def test_a_worker_starts_on_a_full_dict(node, url, tmp_path):
     """A worker starts even if the dict is completely full, and drains the backlog that has filled it."""
     with shop_at(tmp_path, url, task_ignore_result=True) as shop:

@@ -252,8 +252,8 @@ def forget_the_log(d: Dict) -> None:
 
 @pytest.mark.parametrize("taken_away", [False, True])
 def test_a_lock_that_is_granted_while_its_process_lags(tmp_path: Path, taken_away: bool) -> None:
-    """A process that lags so much that it is sent the state instead of the log learns from the state whether it has the
-    lock that it requested, or whether the lock was granted and then broken."""
+    """A process requests a lock, and then lags so much that it is sent the state instead of the log. From that state,
+    it learns whether it has the lock, or whether the lock was granted and then broken."""
     with open_attachable(tmp_path, options=SHORT_LOG) as d, open_shared(tmp_path) as late, ThreadPoolExecutor() as pool:
         late["a"] = 1
         first = d.lock("x", ttl=WITHIN)
@@ -374,7 +374,7 @@ def test_a_closed_connection_is_forgotten() -> None:
 
 
 def test_the_last_frames_are_received() -> None:
-    """A frame that the other end sent before it closed the connection is still received, even if this end sends
+    """One end sends a frame and closes the connection. The other end still receives the frame, even if it sends
     something in the meantime. That frame may say why the node has stopped."""
     poller = createPoller("auto")
     heard = list[bytes]()

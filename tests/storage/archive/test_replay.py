@@ -193,7 +193,7 @@ def test_the_state_at_a_time(d):
 
 
 def test_a_clock_that_jumps(d):
-    """A time that the clock has shown twice means the first."""
+    """If the clock was set back and showed a time twice, replaying up to that time stops at its first occurrence."""
     write_at(d, (100, "a"), (200, "b"), (50, "after it was set back"), (150, "later"), (300, "last"))
     assert [at(d, seconds) for seconds in (160, 199, 299, 302)] == ["a", "a", "later", "last"]
 
