@@ -14,7 +14,7 @@ from errno import ENOSPC
 from itertools import count, islice
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -34,7 +34,7 @@ from replidict.node.assembly import NodeParts
 from replidict.node.environment import Environment, MemberSettings
 from replidict.options import Options
 from replidict.raft import install_snapshot, replication
-from replidict.runtime.threads import Workers
+from replidict.runtime.threads import Call, Workers
 from replidict.storage import disk_space, log, snapshot
 from replidict.storage.database import connect
 from replidict.storage.directory import Directory, founded_by
@@ -592,7 +592,59 @@ def test_what_the_log_has_acknowledged_is_written_before_a_snapshot_replaces_it(
         assert node.settle().installed
 
 
-@pytest.mark.parametrize("failure", ["write", "check"])
+def test_a_complete_snapshot_is_answered_even_if_the_log_overtakes_it(source: Source, tmp_path: Path) -> None:
+    """The leader waits for the answer to a snapshot's last chunk. So the follower answers when its check has ended,
+    even if it has applied the same entries from the log meanwhile."""
+    last = source.made[0].index
+    entries = [Entry(index, 1, NO_OP) for index in range(1, last + 1)]
+    with follower(tmp_path / "f") as node:
+        *first_chunks, last_chunk = source.chunks()
+        for chunk in first_chunks:
+            node.receive(chunk)
+        for message in (last_chunk, AppendEntries(1, 0, 0, last, entries)):
+            node.engine.on_message("b:1", message)
+        node.engine.replicate()
+        node.sent.clear()
+        with patch.object(Call, "done", return_value=False):
+            node.engine.snapshots.tick()
+        assert node.engine.snapshots.under_way
+        assert node.settle().installed
+
+
+def test_the_file_of_a_damaged_snapshot_is_deleted(source: Source, tmp_path: Path) -> None:
+    """A damaged snapshot doesn't stay on the follower's disk, where it would take the room for the next one."""
+    with follower(tmp_path / "f") as node:
+        assert not node.get(source.chunks(ahead=True)).installed
+        assert not (tmp_path / "f" / "incoming.snapshot").exists()
+
+
+def test_a_diverged_follower_stops_instead_of_installing(source: Source, tmp_path: Path) -> None:
+    """If a snapshot doesn't continue what the follower has applied, the follower stops and keeps its log, which may
+    have the only copy of some writes."""
+    with follower(tmp_path / "f") as node:
+        node.receive(AppendEntries(1, 0, 0, 1, [Entry(1, 1, NO_OP)]))
+        finding = patch.object(type(node.node.machine), "divergence_from", return_value="the snapshot lacks entry 1")
+        with finding, pytest.raises(StorageError, match="has diverged: the snapshot lacks entry 1"):
+            node.get(source.chunks())
+        assert (node.content, node.engine.log.last_index) == ({}, 1)
+
+
+def test_old_history_gives_way_to_a_snapshot(source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower whose disk is too full for a snapshot first has its history deleted, so that it can catch up."""
+    with follower(tmp_path / "f") as node:
+
+        def delete_history(needed: int = 0) -> float:
+            if needed >= source.made[0].size:
+                monkeypatch.undo()
+            return 0.0
+
+        monkeypatch.setattr(install_snapshot, "spare_reserve", no_room)
+        monkeypatch.setattr(node.engine.store, "measure", delete_history)
+        (answer,) = replies(node.receive(source.chunks()[0]))
+        assert answer.offset == CHUNK
+
+
+@pytest.mark.parametrize("failure", ["write", "open", "memory"])
 def test_a_follower_pauses_after_its_own_failure(
     source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failure: str
 ) -> None:
@@ -608,6 +660,8 @@ def test_a_follower_pauses_after_its_own_failure(
         with monkeypatch.context() as patched:
             if failure == "write":
                 patched.setattr(install_snapshot._Incoming, "take", Mock(side_effect=OSError(ENOSPC, "no room")))
+            elif failure == "open":
+                patched.setattr(snapshot, "connected", Mock(side_effect=OSError("no descriptor left")))
             else:
                 patched.setattr(snapshot, "load", Mock(side_effect=MemoryError))
             node.receive(last_chunk)

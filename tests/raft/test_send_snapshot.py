@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import DEFAULT, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -262,6 +262,46 @@ def test_a_snapshot_that_the_log_has_left_behind_is_replaced(
     a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(first, installed=True))
     sent = [(chunk.last_index, chunk.offset) for chunk in new_chunks(a)]
     assert sent == [(a.state.commit_index, 0), (a.state.commit_index, CHUNK)]
+
+
+def test_a_transfer_ends_although_its_last_answers_come_after_the_last_chunk(a: Parts) -> None:
+    """Answers that arrive after the whole file was sent don't make the leader suspect the snapshot."""
+    first = chunks(a)[0]
+    for missing in (2 * CHUNK, CHUNK):
+        a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(first, offset=first.total_bytes - missing))
+    a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(first, installed=True))
+    assert a.peer("b").progress.match_index == first.last_index
+
+
+def test_a_snapshot_of_the_leaders_last_entry_brings_a_follower_up_to_date(
+    a: Parts, create: Mock, tmp_path: Path
+) -> None:
+    """In an idle cluster, a snapshot may include the leader's whole log. The leader deletes its outdated snapshot
+    before it creates that one, so its disk never needs room for two."""
+
+    def check_directory(*arguments: object, checked: bool) -> object:
+        assert not (tmp_path / OUTGOING).exists()
+        return DEFAULT
+
+    create.side_effect = check_directory
+    first = chunks(a)[0]
+    del a.state.store.wanted_after[SNAPSHOT]  # as if the log had grown too large
+    write_and_compact(a, 1)
+    a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(first, installed=True))
+    second = new_chunks(a)[0]
+    a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(second, installed=True))
+    assert a.peer("b").progress.match_index == a.state.log.last_index
+
+
+def test_a_follower_that_asks_for_a_deleted_snapshot_gets_a_new_one(a: Parts) -> None:
+    """A follower may ask for a snapshot from its beginning after the leader has given up on it and deleted the file."""
+    first = chunks(a)[0]
+    a.peer("b").on_disconnected()
+    a.now += (GIVE_UP_AFTER + 1) * TIMEOUT
+    step(a)
+    a.peer("b").on_connected()
+    a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(first, offset=0))
+    assert [chunk.offset for chunk in new_chunks(a)] == [0, CHUNK]
 
 
 def test_no_snapshot_is_created_for_a_disconnected_follower(a: Parts, tmp_path: Path) -> None:
