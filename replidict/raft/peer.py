@@ -198,7 +198,6 @@ class Peer:
         then counts as alive for one election timeout, even if it doesn't answer."""
         self.progress = PeerProgress(next_index)
         self.heard_at = now
-        self.disk_full = False
         self.digest = None
         self.reconnected()
 

@@ -422,10 +422,10 @@ class Reconfiguration:
         state = self._state
         members = state.members
         own_name = state.configurations.name_of(node_id)
-        if own_name is not None and own_name in members.all:
+        if own_name in members.all:
             return own_name  # it is a member already
         occupant = state.member_at(address)
-        if occupant is not None and occupant in members.all:
+        if occupant in members.all:
             return occupant  # it asks for the place of the member at its address
         if address in members.all:
             return with_id(address, node_id)  # a member that has moved away still has the address as its name
