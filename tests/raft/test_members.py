@@ -2,23 +2,31 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from replidict.fsm import commands as cmd
+from replidict.fsm.autopilot_state import AutopilotState, Forgotten
+from replidict.messages.member_names import MOVING_LEVEL
 from replidict.messages.peer_messages import (
     AddMember,
     AppendEntries,
+    AppendReply,
     Change,
     ChangeReply,
     ChangeRequest,
+    DigestAt,
     Entry,
+    Fitness,
     MembersReply,
     MembersRequest,
     RemoveMember,
+    TimeoutNow,
     TransferTo,
 )
 from replidict.raft.configurations import Configurations, MemberSet
-from tests.support.raft_parts import TIMEOUT, Parts, a_leader, a_node, address
+from tests.support.raft_parts import TIMEOUT, Parts, a_leader, a_node, address, configure
 
 
 def members(index: int, voters: str, learners: str = "") -> MemberSet:
@@ -219,6 +227,339 @@ def test_a_follower_is_asked() -> None:
         assert a.receive(a.reconfiguration.on_members_request, "b", MembersRequest(5, 8)) == [MembersReply(5, 8, None)]
 
 
+def commit_all(a: Parts) -> None:
+    """Have all peers acknowledge the whole log, and commit and apply it."""
+    a.outbox.commit_and_send()
+    for peer in a.state.peers.values():
+        peer.progress.acknowledged(a.state.log.last_index)
+    a.replication.advance_commit_index()
+    a.state.last_applied = a.state.commit_index
+
+
+def add_learner(a: Parts, name: str, match_index: int) -> None:
+    """Add a connected learner that has answered the leader, and has the log up to an index."""
+    configure(a, learners=a.state.members.learners | {address(name)})
+    a.peer(name).connected = True
+    a.replication.on_append_reply(a.peer(name), AppendReply(2, True, match_index, round=1))
+
+
+def verdicts(replies: list[tuple[str, str]]) -> list[str]:
+    return [verdict for verdict, _ in replies]
+
+
+def test_the_leader_makes_the_change_that_a_follower_asks_for() -> None:
+    """It answers once the change is committed."""
+    with a_leader() as a:
+        assert a.receive(a.reconfiguration.on_change_request, "b", ChangeRequest(2, 7, RemoveMember("c:1"))) == []
+        commit_all(a)
+        a.reconfiguration.settle()
+        assert a.sent_to("b") == [ChangeReply(2, 7, "done", "")]
+
+
+def test_a_change_of_an_earlier_term_is_lost_even_if_its_leader_is_elected_again() -> None:
+    """The caller isn't kept waiting for an entry that another leader may have removed in between."""
+    with a_leader() as a:
+        replies = ask(a, AddMember("d:1", True))
+        a.elections.see_term(3)
+        a.lead()
+        a.reconfiguration.settle()
+        assert verdicts(replies) == ["lost"]
+
+
+@pytest.mark.parametrize("change", [RemoveMember("a:1", force=True), TransferTo()])
+def test_the_only_voter_can_neither_leave_nor_hand_over(change: Change) -> None:
+    """The request is refused for good, because no other node could lead."""
+    with a_leader(voters="a") as a:
+        assert verdicts(ask(a, change)) == ["never"]
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
+        (TransferTo("b:1"), "no connection to b:1"),
+        (TransferTo(), "no connection to any other voter"),
+        (RemoveMember("a:1"), "a:1 leads, and no other voter is connected to hand over to"),
+    ],
+)
+def test_a_leader_hands_over_only_to_a_connected_voter(change: Change, why: str) -> None:
+    """A connected learner is no successor. The caller is told to ask again later."""
+    with a_leader() as a:
+        add_learner(a, "d", 3)
+        a.peer("b").on_disconnected()
+        a.peer("c").on_disconnected()
+        assert ask(a, change) == [("later", why)]
+
+
+@pytest.mark.parametrize("trouble", ["disconnected", "silent", "has never answered"])
+def test_a_voter_in_trouble_is_not_counted_on_for_the_next_majority(trouble: str) -> None:
+    """Neither a request nor the leader itself removes `b` if the majority would then depend on `c`. A learner can still
+    be removed."""
+    with a_leader(away="c" if trouble == "has never answered" else "") as a:
+        add_learner(a, "d", 3)
+        a.peer("c").connected = trouble != "disconnected"
+        if trouble == "silent":
+            a.now += TIMEOUT
+            a.peer("b").heard_at = a.now
+        assert verdicts(ask(a, RemoveMember("b:1"))) == ["later"]
+        assert not a.reconfiguration.try_change(a.state.members.without("b:1"))
+        a.peer("b").on_disconnected()
+        assert ask(a, RemoveMember("d:1")) == []
+
+
+def test_the_leaders_own_changes_are_made_one_at_a_time() -> None:
+    """Two learners that have caught up are promoted one after the other, so that the majorities overlap (4.1). A
+    learner that is behind doesn't hold them up."""
+    with a_leader() as a:
+        for name, match_index in {"d": 1, "e": 3, "f": 3}.items():
+            add_learner(a, name, match_index)
+        a.reconfiguration.tick()
+        a.reconfiguration.tick()
+        assert a.state.members.learners == {"d:1", "f:1"}
+        commit_all(a)
+        a.peer("d").on_disconnected()
+        a.reconfiguration.tick()
+        assert a.state.members.learners == {"d:1"}
+
+
+def test_a_peer_without_entries_or_in_the_middle_of_a_snapshot_is_not_up_to_date() -> None:
+    """That holds even while a new leader doesn't know of any committed entry that the peer could lack."""
+    with a_leader(voters="abcd", committed=False) as a:
+        for name, match_index in {"b": 0, "c": 2, "d": 2}.items():
+            a.replication.on_append_reply(a.peer(name), AppendReply(2, True, match_index, round=1))
+        a.peer("c").progress.snapshot_sending = "a snapshot"
+        assert a.reconfiguration.up_to_date() == {"d:1"}
+
+
+def test_the_leader_reports_each_members_progress() -> None:
+    """The report has each member's last stored entry, its silence, and its digest. A silence may have begun before the
+    leader's election. The digests of an earlier term are not reported."""
+    reports: list[MembersReply] = []
+    with a_leader() as a:
+        a.peer("b").digest = DigestAt(3, b"of b")
+        a.digest_comparison.latest = DigestAt(3, b"of a")
+        a.peer("c").silence = 60.0
+        a.now += 2.0
+        a.reconfiguration.ask_progress(reports.append)
+        a.elections.see_term(3)
+        a.reconfiguration.ask_progress(reports.append)
+        a.lead()
+        a.reconfiguration.ask_progress(reports.append)
+    first_term, without_leader, next_term = reports
+    assert first_term.progress == {"a:1": (3, 0.0), "b:1": (3, 2.0), "c:1": (3, 60.0)}
+    assert first_term.digests == {"a:1": DigestAt(3, b"of a"), "b:1": DigestAt(3, b"of b")}
+    assert (without_leader, next_term.digests) == (None, {})
+
+
+# -- names and node ids -----------------------------------------------------------------------------------------------
+
+
+def test_a_new_configuration_has_all_ids_that_the_leader_knows() -> None:
+    """Those are its own, the ones in the previous configuration, the ones that it has seen, and the newcomer's."""
+    with a_leader() as a:
+        member = a.state.store.member
+        member.set_first_seen({"b:1": "id-b", "c:1": "an earlier c"})
+        configure(a, node_ids={"c:1": "id-c"})
+        ask(a, AddMember("d:1", True, "id-d"))
+        assert a.state.members.node_ids == {"a:1": member.identity.node_id, "b:1": "id-b", "c:1": "id-c", "d:1": "id-d"}
+
+
+@pytest.mark.parametrize(
+    ("change", "answers", "learners"),
+    [
+        (AddMember("c:3", True, "id-c"), ["done"], set()),  # `c` has moved once more
+        (AddMember("c:1", True), ["done"], set()),  # an operator names it
+        (AddMember("c:2", True, "id-x"), ["never"], set()),  # another disk at its present address
+        (AddMember("c:1", True, "id-x"), [], {"c:1#id-x"}),  # another node at its old address
+    ],
+)
+def test_a_member_that_has_moved_keeps_its_name(change: AddMember, answers: list[str], learners: set[str]) -> None:
+    """The member `c:1` has moved to `c:2`. It is never added a second time, and no other node gets its name or vote."""
+    with a_leader() as a:
+        configure(a, node_ids={"c:1": "id-c"})
+        a.state.store.member.set_address("id-c", "c:2")
+        assert verdicts(ask(a, change)) == answers
+        assert a.state.members.learners == learners
+
+
+def test_a_member_is_recognized_in_another_spelling() -> None:
+    """It is not added a second time, which would give it two votes. A member from release 0.2.0, whose address is not
+    normalized, can be removed by the normalized address."""
+    with a_leader() as a:
+        configure(a, learners=frozenset({"localhost:7", "Old:7"}))
+        assert verdicts(ask(a, AddMember("127.0.0.1:7", True))) == ["never"]
+        ask(a, RemoveMember("old:7"))
+        assert a.state.members.learners == {"localhost:7"}
+
+
+def test_a_learner_that_an_operator_has_added_can_join_and_change_its_mind() -> None:
+    """The first node that joins at its address gives it an id. It can later give up its claim to a vote."""
+    with a_leader() as a:
+        for change in (AddMember("d:1", True), AddMember("d:1", True, "id-d"), AddMember("d:1", False, "id-d")):
+            assert ask(a, change) == []
+            assert a.state.members.node_ids.get("d:1") == change.node_id
+            assert ("d:1" in a.state.members.promotable) == change.voter
+            commit_all(a)
+
+
+@pytest.mark.parametrize(
+    ("autopilot", "voter_count", "verdict"),
+    [(AutopilotState(3), 3, "later"), (AutopilotState(3), 0, "never"), (None, 3, "never")],
+)
+def test_a_member_with_a_new_disk_is_replaced_only_with_discover(
+    autopilot: AutopilotState | None, voter_count: int, verdict: str
+) -> None:
+    """Both the cluster and the node must use `discover`. Otherwise an operator has to remove the member first."""
+    with a_leader() as a:
+        configure(a, node_ids={"c:1": "id-c"}, autopilot=autopilot)
+        assert verdicts(ask(a, AddMember("c:1", True, "id-x", voter_count))) == [verdict]
+
+
+# -- clusters with `discover` -----------------------------------------------------------------------------------------
+
+FORGOTTEN = AutopilotState(3, forgotten=[Forgotten("f:1", "id-f", False), Forgotten("g:1", "id-g", False)])
+
+
+@pytest.mark.parametrize(
+    ("level", "change", "node_id", "forgotten"),
+    [
+        (MOVING_LEVEL, AddMember("f:1", True), "id-f", ["g:1"]),
+        (MOVING_LEVEL, AddMember("x:1", True), None, ["f:1", "g:1"]),
+        (MOVING_LEVEL, AddMember("x:1", True, "id-f", 3), "id-f", ["g:1"]),
+        (MOVING_LEVEL, AddMember("f:1", True, "id-x", 3), "id-x", ["f:1#id-f", "g:1"]),
+        (MOVING_LEVEL - 1, AddMember("f:1", True, "id-x", 3), "id-x", ["g:1"]),
+    ],
+)
+def test_a_newcomer_shares_no_name_or_id_with_a_forgotten_member(
+    level: int, change: AddMember, node_id: str | None, forgotten: list[str]
+) -> None:
+    """A forgotten member that is added again keeps its id. If another node takes its name, it is renamed so that it can
+    still come back, provided that all releases in the cluster know such names."""
+    with a_leader() as a:
+        a.state.store.file.format.upgrade_to(level)
+        configure(a, autopilot=FORGOTTEN)
+        ask(a, change)
+        members = a.state.members
+        assert members.standbys == {change.address} and members.node_ids.get(change.address) == node_id
+        assert [member.address for member in members.autopilot.forgotten] == forgotten
+        assert members.autopilot.discovering.get(change.address, 0) == change.voter_count
+
+
+def test_adding_a_member_again_keeps_its_voter_count() -> None:
+    """An operator's request doesn't make a member look as if it had been started without `discover`."""
+    with a_leader() as a:
+        configure(a, autopilot=AutopilotState(3, discovering={"b:1": 3}))
+        assert ask(a, AddMember("b:1", True)) == [("done", "")]
+
+
+def test_a_forgotten_member_can_be_removed_for_good() -> None:
+    """It can then no longer come back, while other forgotten members still can."""
+    with a_leader() as a:
+        configure(a, autopilot=FORGOTTEN)
+        assert ask(a, RemoveMember("f:1")) == []
+        assert not a.state.members.has_forgotten("id-f") and a.state.members.has_forgotten("id-g")
+
+
+@pytest.mark.parametrize(
+    ("voter_count", "is_closing", "change", "answers"),
+    [
+        (4, False, RemoveMember("c:1"), ["later"]),
+        (3, False, RemoveMember("c:1"), []),
+        (4, True, RemoveMember("c:1"), []),
+        (4, False, RemoveMember("c:1", force=True), []),
+        (4, False, RemoveMember("d:1"), []),
+    ],
+)
+def test_no_voter_is_removed_while_a_standby_is_about_to_fill_a_vacancy(
+    voter_count: int, is_closing: bool, change: RemoveMember, answers: list[str]
+) -> None:
+    """The cluster has three voters and the standby `d`. A forced removal, or that of a standby, doesn't wait."""
+    with a_leader() as a:
+        configure(a, autopilot=AutopilotState(voter_count))
+        add_learner(a, "d", 3)
+        a.peer("d").closing = is_closing
+        assert verdicts(ask(a, change)) == answers
+
+
+# -- leadership transfer ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("target", "is_deposed", "answer"),
+    [
+        (None, True, ("done", "")),
+        ("b:1", True, ("later", "another voter took over")),
+        (None, False, ("later", "the new leader did not take over in time")),
+    ],
+)
+def test_a_transfer_is_answered_once_when_it_ends(
+    target: str | None, is_deposed: bool, answer: tuple[str, str]
+) -> None:
+    """A caller that has named the successor must ask again, because the old leader doesn't know who has won. No member
+    is added during a transfer."""
+    with a_leader() as a:
+        replies = ask(a, TransferTo(target))
+        a.transfer.tick()
+        a.reconfiguration.settle()
+        assert replies == []
+        assert ask(a, AddMember("d:1", True)) == [("later", "the leader is handing over")]
+        if is_deposed:
+            a.elections.see_term(3)
+        else:
+            a.now += TIMEOUT
+            a.transfer.tick()
+        for _ in range(2):
+            a.reconfiguration.settle()
+            assert replies == [answer]
+
+
+@pytest.mark.parametrize("end", ["timeout", "target removed", "deposed"])
+def test_held_commands_are_appended_once_if_a_transfer_fails(end: str) -> None:
+    """A node that no longer leads drops them instead. A later transfer doesn't append them again."""
+    with a_leader() as a:
+        a.transfer.begin("b:1")
+        a.transfer.hold(cmd.NO_OP)
+        if end == "timeout":
+            a.now += TIMEOUT
+        elif end == "target removed":
+            configure(a, voters=frozenset({"a:1", "c:1"}))
+        else:
+            a.elections.see_term(3)
+        a.transfer.tick()
+        assert a.transfer.target is None and a.network.sent == []
+        a.transfer.begin("c:1")
+        a.now += TIMEOUT
+        a.transfer.tick()
+        assert a.terms == ("112" if end == "deposed" else "1122")
+
+
+def test_a_transfer_can_be_given_more_time() -> None:
+    """The target is then still told to start its election after an election timeout."""
+    with a_leader() as a:
+        a.transfer.begin("b:1")
+        a.transfer.extend(TIMEOUT)
+        a.now += 1.5 * TIMEOUT
+        a.transfer.tick()
+        assert a.sent_to("b") == [TimeoutNow(2)]
+
+
+@pytest.mark.parametrize(
+    ("committed", "match_index", "silence", "successor"),
+    [(3, 3, 0.0, "c:1"), (3, 2, 0.0, "b:1"), (3, 3, TIMEOUT, "b:1"), (0, 0, 0.0, "b:1")],
+)
+def test_a_higher_priority_counts_only_if_the_voter_is_up_to_date(
+    committed: int, match_index: int, silence: float, successor: str
+) -> None:
+    """The voter `c` has the highest priority. It becomes the successor if it has answered recently, and has all
+    committed entries."""
+    with a_leader(committed=False) as a:
+        a.state.commit_index = committed
+        fitness = Fitness(5, 0.0, True, 2, 0)
+        a.replication.on_append_reply(a.peer("c"), AppendReply(2, True, match_index, fitness=fitness))
+        a.now += silence
+        a.replication.on_append_reply(a.peer("b"), AppendReply(2, True, 3))
+        assert a.transfer.begin() and a.transfer.target == successor
+
+
 # -- the configurations in a log --------------------------------------------------------------------------------------
 
 
@@ -246,6 +587,48 @@ def test_a_committed_configuration_is_adopted() -> None:
     assert not configurations.adopt(members(2, "ab"), 4)
     assert configurations.adopt(members(7, "bcd"), 4)
     assert configurations.committed(4) == members(7, "bcd") and configurations.current == members(9, "abcde")
+
+
+def test_an_adopted_configuration_is_in_force_for_good() -> None:
+    """It counts as new only once: not when it is reported again, and not when its own entry arrives or is applied. A
+    truncation of the log doesn't undo it."""
+    adopted = members(7, "bcd")
+    configurations = Configurations(members(3, "abc"), [entry(5, "abcd")])
+    assert configurations.adopt(adopted, 4) and configurations.current == adopted
+    assert configurations.addresses == adopted.all
+    assert not configurations.adopt(adopted, 4)
+    assert not configurations.cut(5) and configurations.current == adopted
+    assert not configurations.note([entry(7, "bcd")])
+    assert configurations.applied(7) is None
+
+
+def test_a_reported_configuration_replaces_an_uncommitted_one_at_its_index() -> None:
+    """The entry in this node's log is from a leader that was deposed before it could commit it."""
+    configurations = Configurations(members(3, "abc"), [entry(5, "abcd")])
+    assert configurations.adopt(members(5, "ab"), 4) and configurations.current == members(5, "ab")
+
+
+def test_a_configuration_is_committed_with_its_entry() -> None:
+    """No later entry is needed. Other commands are not decoded, so one from a newer release doesn't keep a node from
+    starting."""
+    configurations = Configurations(members(3, "abc"), [entry(4, "ab"), Entry(5, 1, b"\x91\x7f")])
+    assert configurations.committed(4) == members(4, "ab")
+
+
+def test_a_configuration_is_the_same_in_the_log_and_on_disk() -> None:
+    """That includes what only a cluster with `discover` has, such as its forgotten members."""
+    original = replace(members(3, "abc", "d"), node_ids={"b:1": "id-b"}, autopilot=FORGOTTEN)
+    assert MemberSet.of(3, original.configuration()) == MemberSet.of(3, original.stored()) == original
+
+
+def test_a_name_belongs_to_the_node_that_had_it_last() -> None:
+    """A node whose removal is not applied yet is still known by its name, unless another node has been given it."""
+    first = replace(members(3, "abc"), node_ids={"b:1": "id-b", "c:1": "id-c"})
+    configurations = Configurations(first, [entry(4, "ab")])
+    assert (configurations.name_of("id-c"), configurations.identity("c:1")) == ("c:1", "id-c")
+    last = replace(members(5, "ab", "c"), node_ids={"c:1": "id-x"})
+    configurations.note([Entry(5, 1, cmd.encode(last.configuration()))])
+    assert [configurations.name_of(node_id) for node_id in ("id-c", "id-x", "id-y")] == [None, "c:1", None]
 
 
 @pytest.mark.parametrize(

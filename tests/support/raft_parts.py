@@ -10,6 +10,7 @@ import random
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -21,6 +22,7 @@ from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.messages.peer_messages import AppendReply, Entry, Message
 from replidict.options import Options
+from replidict.raft.configurations import Configurations
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.elections import Elections, LeaderDeath
 from replidict.raft.install_snapshot import InstallSnapshot
@@ -216,3 +218,9 @@ def a_leader(*, voters: str = "abc", away: str = "", committed: bool = True) -> 
         a.state.last_applied = a.state.commit_index
         a.network.sent.clear()
         yield a
+
+
+def configure(a: Parts, **fields: Any) -> None:
+    """Replace these fields of the node's configuration, as if it had been started with them."""
+    a.state.configurations = Configurations(replace(a.state.members, **fields))
+    a.log.follow_configuration()
