@@ -140,8 +140,9 @@ class Process:
         assert len(commands) == number
         return writes, commands
 
-    def overload(self) -> None:
-        """Put a long backlog ahead of the queued writes, and confirm part of it, in batches that take a second each."""
+    def overload(self) -> list[bytes]:
+        """Put a long backlog ahead of the queued writes, and confirm part of it, in batches that take a second each.
+        Returns the commands that are still in flight."""
         for _ in range(2 * SAMPLES * WINDOW):
             self.submit(put("load", 1), OPTIONS.max_command_bytes, first=True)
         commands = self.step()
@@ -150,6 +151,7 @@ class Process:
             self.commit(*commands)
             commands = self.step()
         assert self.proposals.is_overloaded
+        return commands
 
     def end_session(self) -> None:
         """Have another process close the session, which this process doesn't notice."""
@@ -546,17 +548,18 @@ def test_a_late_copy_of_the_request_for_an_ended_session_is_ignored() -> None:
     assert outcomes(first, second) == [1, 2]
 
 
-def test_a_second_session_stays_open_if_the_cluster_cannot_close_it() -> None:
+@pytest.mark.parametrize(("level", "sessions"), [(cmd.CloseSession.level - 1, 2), (cmd.CloseSession.level, 1)])
+def test_a_second_session_is_closed_only_if_the_cluster_can(level: int, sessions: int) -> None:
     """If the cluster's feature level is too low to close a second session, the process doesn't try. That write would
     hold up all later ones.
     """
     p = Process()
-    p.level.current = cmd.CloseSession.level - 1
+    p.level.current = level
     write = p.count()
     request = p.step()
     p.commit(*request, *request)
     p.settle()
-    assert outcomes(write) == [1]
+    assert (outcomes(write), len(p.machine.sessions)) == ([1], sessions)
 
 
 def test_a_large_result_is_acknowledged_only_while_its_session_is_open(p: Process) -> None:
@@ -604,6 +607,19 @@ def test_closing_leaves_no_session_and_no_write_behind(has_written: bool, may_be
     assert not p.machine.sessions and not p.proposals.busy
     if not may_be_cloned:
         assert p.machine.applied_index == applied_index + has_written
+
+
+def test_closing_succeeds_if_a_snapshot_hides_its_outcome(p: Process) -> None:
+    """`close_session` returns normally if it learns only from the resent write that the session is closed."""
+
+    def wait(latch: Latch, seconds: float) -> bool:
+        p.install_snapshot(*p.step())
+        p.settle()
+        return latch.is_set
+
+    with patch.object(Latch, "wait", wait):
+        p.proposals.close_session(1, always=True)
+    assert not p.machine.sessions and not p.proposals.busy
 
 
 @pytest.mark.parametrize("is_in_flight", [False, True])
@@ -734,11 +750,12 @@ def test_a_write_that_could_not_be_recalled_is_still_answered(p: Process) -> Non
     assert outcomes(write) == [1]
 
 
-def test_a_write_that_is_given_up_while_its_batch_is_made_is_never_applied(p: Process) -> None:
+def test_a_write_that_is_given_up_while_its_batch_is_made_is_left_out(p: Process) -> None:
     """If a caller gives up just after the node's thread has taken its write from the queue, and is told that the write
     was never sent, the write stays out of the batch.
     """
     write = p.count()
+    p.submit(put("other", 1))
     was_never_sent: list[bool] = []
 
     class Level:
@@ -751,7 +768,7 @@ def test_a_write_that_is_given_up_while_its_batch_is_made_is_never_applied(p: Pr
 
     with patch.object(p.proposals, "_level", Level()):
         p.settle()
-    assert (was_never_sent, p.content) == ([True], {})
+    assert (was_never_sent, p.content) == ([True], {"other": 1})
 
 
 def test_a_write_that_is_queued_again_can_be_taken_back(p: Process) -> None:
@@ -955,6 +972,15 @@ def test_a_write_needs_the_highest_feature_level_of_its_parts(p: Process) -> Non
     assert outcomes(plain, too_new) == [0, NotCommitted]
 
 
+@pytest.mark.parametrize("is_intercepted", [False, True])
+def test_a_write_that_a_test_intercepts_is_not_applied(p: Process, is_intercepted: bool) -> None:
+    """A write is queued only if the hook for fault injection lets it pass."""
+    p.proposals.intercept = lambda write: is_intercepted
+    p.count()
+    p.settle()
+    assert p.content == ({} if is_intercepted else {"counter": 1})
+
+
 # -- no room ----------------------------------------------------------------------------------------------------------
 
 
@@ -1144,6 +1170,26 @@ def test_overload_is_not_blamed_after_the_leader_is_lost(p: Process) -> None:
     p.leader.connection = 2
     p.step()
     assert not p.proposals.is_overloaded
+
+
+def test_a_late_write_is_refused_behind_one_that_has_time(p: Process) -> None:
+    """Under overload, a late write is not sent, even if the write ahead of it in the queue has enough time left."""
+    writes = [p.count(timeout=1000), p.count(timeout=5)]
+    commands = deque(p.overload())
+    while commands:
+        p.now += 0.1
+        p.commit(commands.popleft())
+        commands += p.step()
+    assert (outcomes(*writes), p.content["counter"]) == ([1, NotCommitted], 1)
+
+
+def test_a_new_write_at_the_front_does_not_hide_an_overload(p: Process) -> None:
+    """A process stays overloaded when a write jumps the queue, as the renewal of a lease does."""
+    commands = p.overload()
+    p.now += 1
+    p.count(first=True)
+    p.commit(*commands)
+    assert p.proposals.is_overloaded
 
 
 # -- all at once ------------------------------------------------------------------------------------------------------
