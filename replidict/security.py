@@ -324,7 +324,7 @@ def security_for(
         endpoints.append((listen, split_address(listen, to_listen=True)[0]))
     if token is not None:
         if tls is not None or secret is not None:
-            raise ValueError("a program with token= needs neither secret= nor tls=: give only one of them")
+            raise ValueError("token= can't be combined with secret= or tls=: give only one of them")
         if callable(token):
             return Security("secret", token=_token_from(token), token_function=token)
         return Security("secret", token=_token_in(token))

@@ -401,8 +401,8 @@ class ReplidictCache(BaseCache):
                 spared.append(alias._alias_prefix)
             elif not alias._has_max_entries and alias.key_func is not default_key_func:
                 warnings.warn(
-                    "MAX_ENTRIES evicts nothing, because KEY_FUNCTION doesn't tell this cache's entries from those of "
-                    'an alias without a limit: give this cache OPTIONS = {"prefix": "pages/"}. ' + MOVE_DATA,
+                    "MAX_ENTRIES evicts nothing, because KEY_FUNCTION mixes this cache's keys with those of a cache "
+                    'that has no limit: give this cache OPTIONS = {"prefix": "pages/"}. ' + MOVE_DATA,
                     stacklevel=1,
                 )
                 spared.append(alias_prefix)

@@ -244,7 +244,9 @@ def run(
                     _serve(name, d, server, f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
                     last_lines = _hand_over(d)
             if (stuck_on := d.status().stuck_on) is not None:
-                raise StorageError(f"{directory}: the node could not be closed, because it is stuck on its {stuck_on}")
+                raise StorageError(
+                    f"{directory}: the node could not be closed, because it is stuck on its {stuck_on}: see its log"
+                )
             last_lines.append((logging.INFO, "stopped"))
         except _StoppedEarly:
             last_lines = [(logging.INFO, "stopped before it was open")]
