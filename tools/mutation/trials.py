@@ -19,9 +19,6 @@ from tools.mutation.mutants import Mutant, has_run, would_have_mattered
 LONGEST_TEST = 5.0
 """Tests that take more seconds of CPU time are left out."""
 
-STUCK = 120
-"""After how many seconds a test that uses no CPU time counts as failed."""
-
 
 @dataclass
 class Reach:
@@ -55,7 +52,7 @@ class ExitAtFailure:
 def run_or_exit(test: pytest.Item, cpu_limit: float) -> None:
     """Run a test. The process ends if it fails or hangs."""
     signal.setitimer(signal.ITIMER_PROF, cpu_limit)
-    signal.alarm(STUCK)
+    signal.alarm(round(10 * cpu_limit))  # for a test that waits without using the processor
     runtestprotocol(test, log=False)
 
 
