@@ -126,9 +126,10 @@ class NodeLink(ABC):
         self._inherited: tuple[int, str | None] = 0, None  # in a forked child, the parent's `position`
         self._index_to_verify = 0  # this copy's index, until a read index on this connection has reached it
         self._connections = 0
-        self._number = 0
+        self._number = 0  # the number of the last request
         self._requests: dict[int, Callable[[msg.Reply | None], None]] = {}
         self._changes: set[int] = set()  # the requests among them that change the members, and so can't be repeated
+        # Code that is shared with nodes looks for these parts of the Raft engine. The link plays all of them.
         self.state = self
         self.forwarding = self
         self.read_index = self

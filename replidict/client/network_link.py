@@ -103,6 +103,8 @@ class NetworkLink(NodeLink):
 
     @override
     def for_child(self) -> NetworkLink:
+        """Return an unconnected link for a forked child. It inherits what this link's search has learned about the
+        cluster, and the position in the log that the parent's copy has reached."""
         link = NetworkLink(
             self._machine,
             addresses=self.search.given,
@@ -315,9 +317,12 @@ class NetworkLink(NodeLink):
         self._log_throttle.tick(now)
 
     def _use(self, host: Host, connection: DialedConnection, now: float) -> None:
+        """Make this newly opened connection the link to the cluster, and introduce this process to its node."""
         self.host = host
+        # The process may have been restored from a memory snapshot while it had no node, so new writes must use a new
+        # session (see `eras`).
         self._eras.begin()
-        self._eras.current()  # so that the time without a node is not taken for a gap later
+        self._eras.current()  # reads the wall clock, so that the time without a node doesn't begin another era later
         self._refusal = None
         self._judge.on_connected(now)
         self._ping_at = now + self._ping_interval

@@ -150,8 +150,11 @@ class NodeJudge:
         self.transfers.on_part(transfer, self.clock.at(now))
 
     def observe(self, connection: DialedConnection, writes: InFlight | None, received: int) -> None:
-        """Record the progress of the writes and messages that are in transit. `received` grows with each whole entry or
-        update. Call this before each ping."""
+        """Record the progress of uploads and downloads, so that a large transfer is not mistaken for an unresponsive
+        node. Call this before each ping.
+
+        `writes` describes the unconfirmed batches, if any. `received` grows with each complete entry or update.
+        """
         clock = self.clock
         transfers = self.transfers
         oldest_write_at, largest_batch = writes or (inf, 0)
@@ -161,6 +164,7 @@ class NodeJudge:
         transfers.observe_upload(largest_batch, clock.at(oldest_write_at), connection.progress, clock.now)
         transfers.observe_download(connection.arriving, received, clock.at(connection.received_at), clock.now)
         transfers.forget_parts(clock.now - self._answer_timeout)
+        # A node that takes more of an upload is alive, even if it sends nothing.
         self._heard_at = max(self._heard_at, transfers.uploaded_at)
 
     # -- verdicts -----------------------------------------------------------------------------------------------------

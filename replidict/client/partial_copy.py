@@ -443,6 +443,8 @@ class PartialCopy(RemoteCopy):
         by_kind: dict[type, list[Any]] = defaultdict(list)
         for effect in update:
             by_kind[_GROUPS.get(type(effect), type(effect))].append(effect)
+
+        # Update the copy's state: its settings, leases, keys, requests for locks and jobs, and watches.
         if progress.system_rows is not None:
             machine.use_settings(progress.system_rows)
         self._apply_leases(by_kind[fx.LeaseState], has_gap)
@@ -456,8 +458,10 @@ class PartialCopy(RemoteCopy):
         self._note_progress(progress)
         self._apply_standings(by_kind[fx.Standing])
         self._watches.on_update(by_kind[fx.Watching], by_kind[fx.WatchEvent], progress.revision)
+
+        # Then tell the callers that are waiting for writes, leases, locks and reads.
         if has_gap:
-            self._series = set()
+            self._series = set()  # the streams and queues that were known to exist may have been destroyed
             # Do this before the outcomes. If one says that the session has ended, writes whose results were missed
             # must fail, not be sent again.
             self.on_snapshot_installed()

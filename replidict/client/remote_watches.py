@@ -149,6 +149,8 @@ class RemoteWatches:
         serve."""
         for number, watch_events in groupby(events, attrgetter("watch")):
             if (history := self._histories.get(number)) is not None:
+                # A watch that doesn't share `_reached` yet is not confirmed, so these are the changes that it has
+                # missed.
                 history.add(tuple(watch_events), is_catching_up=history.reached is not self._reached)
                 self._changed.append(history)
         for confirmation in confirmed:
@@ -159,7 +161,7 @@ class RemoteWatches:
         for confirmation in confirmed:
             if (history := self._histories.get(confirmation.watch)) is not None:
                 history.reached = self._reached  # shared, so that later updates advance this watch, too
-                history.wanted = 0
+                history.wanted = 0  # marks the watch as confirmed by a node
 
     def on_disconnected(self) -> None:
         """Keep all watches at the revision that they have reached."""

@@ -90,16 +90,16 @@ class Archiving(HelperThread):
         self._new_worker()
         self._abandon_after = GIVE_UP_AFTER
         self._upload_at = -inf
-        self._fill_at = inf
+        self._fill_at = inf  # when this node tries to fill a gap in the archived log
         self._lag_logged_at = -inf
         self._problem: str | None = None  # why the last job has failed
-        self._archived_index = 0  # this and the next two are the fields of `Archived`
-        self._gap = 0
-        self._needs_log_after = 0
-        self._gap_tried = 0  # written by the worker
-        self._finished: Latch | None = None
+        self._archived_index = 0  # the log index up to which the archive is known to reach
+        self._gap = 0  # the last entry of the latest gap in the archived log, or 0
+        self._needs_log_after = 0  # the archive still needs the log entries after this index
+        self._gap_tried = 0  # the last gap that the worker has tried to fill
+        self._finished: Latch | None = None  # created by `finish`, and set when the last job is over
         self._has_begun_last_job = False
-        self._row_changes = 0
+        self._row_changes = 0  # counts the changes of system rows that are worth an upload
         self._opened_at = clock()
         self._observed_at = self._opened_at
         self._counts_seen = (-1, 0)  # nothing is known about the archive at first, so that counts as a change
@@ -194,17 +194,22 @@ class Archiving(HelperThread):
         return _NodeState(state.last_applied, may_upload, rank)
 
     def _note_changes(self, now: float) -> None:
-        """Add to `_pending` if the dict has changed, or if the archive may have lost something."""
+        """Record in `_pending` that the archive is behind, if the dict has changed since the last call, or if the
+        archive may have lost something. Each item has the log index to be uploaded, and the time from which the lag
+        counts."""
         applied = self._node.engine.state.last_applied
-        if (counts := self._change_counts()) != self._counts_seen:
-            since = self._pending.pop().since if len(self._pending) >= PENDING_MAX else self._observed_at
-            self._pending.append(_Pending(applied, since))
-        if (doubts := self._uploader.doubts) != self._doubts_seen:
-            self._doubts_seen = doubts
+        if (change_counts := self._change_counts()) != self._counts_seen:
+            # If the queue is full, merge this change into the last item, and keep that item's earlier time.
+            behind_since = self._pending.pop().since if len(self._pending) >= PENDING_MAX else self._observed_at
+            self._pending.append(_Pending(applied, behind_since))
+        # The uploader counts how often the archive could not be listed, or lacked a file. After each such event,
+        # nothing is known to be archived, so an upload is needed even if the dict is idle.
+        if (suspected_losses := self._uploader.doubts) != self._doubts_seen:
+            self._doubts_seen = suspected_losses
             self._archived_index = 0
             if not self._pending:
                 self._pending.append(_Pending(applied, now))
-        self._counts_seen = counts
+        self._counts_seen = change_counts
         self._observed_at = now
 
     def _read_announcements(self, now: float) -> bool:
@@ -221,6 +226,8 @@ class Archiving(HelperThread):
             self._archived_index = max(self._archived_index, announcement.index)
             self._gap = max(self._gap, announcement.gap)
             self._needs_log_after = max(self._needs_log_after, announcement.needs_log_after)
+            # The leader goes first, then the members in the order of their names. But a node that is closing leaves the
+            # upload to any connected peer that has announced its uploads.
             has_precedence = peer.address == state.leader or peer.address <= state.address
             peer_will_upload = peer.connected if is_closing else has_precedence
             if peer_will_upload:
@@ -291,7 +298,8 @@ class Archiving(HelperThread):
         self._note_problem("a request got no answer")
 
     def _next_job(self, node_state: _NodeState) -> Callable[[], None] | None:
-        """Return the job that is due, if any: uploading comes first, then pruning, then filling a gap."""
+        """Return the job that is due, if any. Uploading comes first, then pruning, and then filling a gap in the
+        archived log from this node's local history. Returning an upload or a fill also schedules the next one."""
         now = clock()
         uploader = self._uploader
         if not node_state.may_upload:
@@ -300,10 +308,12 @@ class Archiving(HelperThread):
             if now >= self._upload_at:
                 self._upload_at = now + self._interval - self._tick
                 return partial(self._upload, uploader, node_state.applied)
-            if self._problem is not None:
+            if self._problem is not None:  # the last job has failed, so do nothing else until the next upload
                 return None
         if node_state.may_upload and now >= uploader.tidy_at:
             return uploader.tidy
+
+        # Any member may fill a gap, even one that may not upload. `_gap` is the index of the last missing entry.
         has_new_gap = self._gap_tried < self._gap <= node_state.applied
         if not has_new_gap:
             self._fill_at = inf

@@ -73,15 +73,20 @@ class FeatureLevel:
         self._last_run = last_run
         self._waits_began: dict[int, float] = {}  # for each level, since when old programs have had time to reconnect
         self._max_levels = {"node": engine.state.options.max_feature_level or THIS.level}
+
+        # Programs of earlier releases may reconnect after a restart, so hold the higher levels back for a while. If the
+        # last run has saved when its wait began, continue that wait. A new or restored node has had no programs.
         is_restored = not engine.peers and engine.log.last_index == engine.store.log.start.index
         has_run_before = engine.log.last_index > 0 and not is_restored
-        if serves_programs and has_run_before and self._levels_ahead:  # programs of earlier releases may reconnect
+        if serves_programs and has_run_before and self._levels_ahead:
             for level in self._levels_ahead:
                 began = last_run.wait_began(level)
                 self._waits_began[level] = engine.clock() if began is None or level > self._max_level else began
             self._record_wait()
-        self._held_by_peers: dict[str, list[int]] = {}  # as last reported, even if the connection has ended
-        self._blockers: dict[int, str] = {}  # by level, as of the last step
+
+        # The levels that each peer holds back, as it has last reported, even if the connection has ended.
+        self._held_by_peers: dict[str, list[int]] = {}
+        self._blockers: dict[int, str] = {}  # why each level can't be reached, as of the last step
         self._report_holds()
 
     @property
@@ -174,6 +179,7 @@ class FeatureLevel:
     def step(self) -> None:
         """Disconnect nodes whose release is too old, and raise the level if all members are ready."""
         engine = self._engine
+        # Notice if the level that is recorded in this node's file has risen.
         if self.marked != engine.store.file.format.level:
             self.marked = engine.store.file.format.level
             self._warn_if_above_limit()
@@ -182,8 +188,9 @@ class FeatureLevel:
             self._term = engine.state.term
             self._last_change_at = engine.clock()
         if engine.machine.level >= self.release.level:
-            engine.links.hold_levels({})
+            engine.links.hold_levels({})  # this release knows no higher level, so there is none to hold back
             return
+        # Work out which levels this node must hold back for programs of earlier releases, and tell the peers.
         if self._serves_programs:
             self._wait_for_programs_of_peers()
         self._report_holds()
@@ -266,11 +273,14 @@ class FeatureLevel:
                 engine.transport.addNode(peer.node)  # it may connect again once it is upgraded
 
     def _raise_if_ready(self) -> None:
-        """Raise the level if all members support a higher one, and none holds it back."""
+        """As the leader, propose the highest feature level that all members support and none holds back, if that is
+        higher than the current one."""
         engine = self._engine
-        if engine.transfer.target is not None:
+        if engine.transfer.target is not None:  # leadership is being transferred
             return
         peers = engine.peers.values()
+        # Every member supports the level of `OLDEST`, the oldest release that can take part. A higher level needs an
+        # answer from each peer in this term.
         level = OLDEST.level - 1 if self._may_cut_off_programs() else OLDEST.level
         is_new_cluster = engine.store.log.last_index <= 1  # the log has only this leader's first entry
         answered_rounds = engine.replication.rounds.answered
@@ -282,6 +292,7 @@ class FeatureLevel:
         if level > engine.machine.level and self._last_proposal < (engine.state.term, level):
             self._last_proposal = (engine.state.term, level)
             logger.info("%s: every member knows feature level %d: the cluster switches to it", engine.address, level)
+            # Connected programs recognize their cluster by a random identity. The entry that allows them carries it.
             needs_identity = level >= CONNECT_LEVEL and not self._has_identity()
             identity = self._new_origin() if needs_identity else ""
             engine.propose(cmd.encode(cmd.RaiseLevel(level, identity)))
@@ -316,10 +327,12 @@ class FeatureLevel:
         leader = engine.state.leading_peer
         # A leader whose release ends at this level decides by its own rules when to raise it.
         depends_on_leader = leader is not None and _release_of(leader).level == needed > engine.store.file.format.level
-        # Every release that can take part supports the level of `OLDEST`, so only a hold can delay that level.
+        # `OLDEST` is the oldest release that can be a member. All members support its level, so that level is reached
+        # unless a member holds it back.
         will_rise = needed <= OLDEST.level and not depends_on_leader and not self._reasons_for_holds(needed)
         if will_rise or not engine.store.member.identity.cluster_id:
             return None  # the write only has to wait for a leader
+        # Shortly after an election or a new connection, the leader may be about to raise the level.
         may_rise = self._has_changed_within(LEVEL_WAIT_TIMEOUTS)
         return None if may_rise and not self._blocker(needed) else self.why_not(needed)
 

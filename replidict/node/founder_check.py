@@ -87,7 +87,9 @@ class FounderCheck:
         remove(self._path)
 
     def step(self) -> None:
-        """Take the answers that have arrived, ask again, and decide whether the node may take part in elections."""
+        """Collect the peers' answers about their status, and ask again those that are not connected. Keep this founder
+        out of elections while another cluster runs at a peer's address (`taken`), or while first answers are missing
+        (`awaited`)."""
         if self._is_needless():
             self._end()
             return
@@ -105,7 +107,7 @@ class FounderCheck:
                 self._asked_at[address] = now
                 self._calls[address] = self._status_at(address)
         if now >= self._wait_until:
-            self.awaited = frozenset()
+            self.awaited = frozenset()  # stop waiting for the peers that have not answered
         engine.elections.is_held_back = bool(self.taken or self.awaited)
         if self.taken:
             engine.elections.step_down(engine.state.term)  # ignore votes that are still in flight

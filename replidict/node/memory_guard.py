@@ -84,7 +84,8 @@ class MemoryGuard:
         """The size of the largest write that is accepted despite `refusal`, in bytes."""
 
     def step(self, now: float, dict_bytes: int) -> None:
-        """Measure the memory if that is due, and update the public attributes."""
+        """Measure the free memory if that is due. Then decide whether the caches must shrink (`is_short`), and whether
+        values are refused."""
         self._peak_dict_bytes = max(self._peak_dict_bytes, dict_bytes)
         if now < self._measure_at:
             return
@@ -93,7 +94,9 @@ class MemoryGuard:
         if free is None:
             self._measure_at = now + longest
             return
+        # Measure again before the fastest possible growth could make memory short.
         self._measure_at = now + min(max((free - 2 * self._margin) / FASTEST_GROWTH, shortest), longest)
+        # Memory is short below two margins, and stays so up to three, so that the state doesn't flap.
         if free > 3 * self._margin:
             self.is_short = False
         elif free < 2 * self._margin and not self.is_short:
@@ -102,13 +105,16 @@ class MemoryGuard:
         self._update_refusal(free, dict_bytes)
 
     def _update_refusal(self, free_bytes: int, dict_bytes: int) -> None:
-        """Refuse values if too little memory is left. Accept them again if there is more, or the dict has shrunk."""
+        """Begin, continue or end the refusal of values, depending on the free memory. `_margin` is how much should stay
+        free. The refusal ends only well above that, so that it doesn't flap, or when the dict has shrunk."""
         if free_bytes > (1 + FURTHER) * self._margin:
             self._refuse_below = self._margin
             self.refusal = None
         elif free_bytes < self._refuse_below or self.refusal is not None:
             has_shrunk = dict_bytes < SHRUNK * self._peak_dict_bytes
             if has_shrunk and free_bytes >= LEAST * self._margin:
+                # The memory of deleted values often stays in the process, where new values can reuse it. So accept
+                # values again, until the free memory has fallen noticeably below its present amount.
                 self._refuse_below = max((1 - FURTHER) * free_bytes, LEAST * self._margin)
                 self._peak_dict_bytes = dict_bytes
                 self.refusal = None
@@ -126,6 +132,7 @@ class MemoryGuard:
 
     def _refuse(self, free: int, dict_bytes: int) -> None:
         """Refuse writes above a size that shrinks with the free memory. Warn when the refusals begin."""
+        # The limit falls exponentially: from 2**DOUBLINGS bytes with the whole margin free, to 1 with nothing free.
         largest = 1 << int(DOUBLINGS * max(free, 0) / self._margin)
         self.largest_write = largest if largest >= SMALLEST_WRITE else 0
         if self.refusal is None:

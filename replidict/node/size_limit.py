@@ -158,9 +158,11 @@ class LimitKeeper:
         )
 
     def _propose(self) -> None:
-        """Append the members' limits to the log, if they differ from those that it has."""
+        """As the leader, append the members' `max_dict_bytes` to the log, if they differ from the limits that are
+        already in the log."""
         engine = self._engine
         state = engine.state
+        # The log has the limits that this leader has proposed in this term, or else those that were last applied.
         proposal_term, logged_limits = self._proposed
         if proposal_term != state.term:
             logged_limits = {} if self._machine.size_limit is None else self._machine.size_limit.members

@@ -183,11 +183,13 @@ def _end_after_threads() -> None:
 
 
 def _forked() -> None:
+    """In a forked child, reset this module's state, close the files and sockets that belong to the parent, and run the
+    functions that were registered with `in_forked_child`."""
     global _pid, _no_fork, _paused
     if _pid == os.getpid():
         return  # Python's hook and uWSGI's can both call this
     _pid = os.getpid()
-    _no_fork = threading.RLock()
+    _no_fork = threading.RLock()  # the inherited lock may be held
     _paused = None
     for opened in list(_own):
         with suppress(OSError):  # the program may have closed the descriptor already

@@ -148,14 +148,20 @@ class GilMonitor:
         if cpu_share < IDLE_SHARE:
             self._samples.extend([(0.0, 0.0)] * SAMPLES)
         else:
+            # Sleep briefly, and see how late this thread gets the GIL back. Count no more of the delay than the other
+            # threads have spent computing, because the rest comes from a loaded machine.
             interval = sys.getswitchinterval()
             began = clock()
             sleep(NAP)
             wait = max(min(clock() - began - NAP, _time_of_other_threads() - others_cpu_time), 0.0)
+            # A wait of about a whole switch interval means that a thread has kept the GIL until it was forced to
+            # release it. The sample's second number is what that wait would have been without a lowered interval.
             is_long = wait >= 0.8 * interval
             self._samples.append((wait, scaled_wait(wait, interval, _unlowered_interval()) if is_long else 0.0))
         self._sampled_at = now
         self._others_cpu_time = others_cpu_time
+
+        # Average the samples. The program counts as busy after several long waits, and for as long as it then computes.
         self.wait, self.unaided_wait = (sum(column) / SAMPLES for column in zip(*self._samples, strict=True))
         long_samples = sum(unaided > 0 for _, unaided in self._samples)
         self.is_busy = long_samples >= LONG_SAMPLES or (self.is_busy and cpu_share >= BUSY_SHARE)
@@ -224,15 +230,17 @@ def starvation_check(seconds: float) -> Callable[[], None]:
 
 
 def _adjust_interval() -> None:
-    """Set the shortest interval that is wanted, unless the program has set its own. The caller holds the lock."""
+    """Set Python's switch interval to the shortest that any node wants, or to a very short one while threads starve for
+    the GIL. An interval that the program has set itself is left alone. The caller holds the lock."""
     global _lowered, _starved_until
-    if not _wanted:
+    if not _wanted:  # no node is left that could starve
         _starved_until = -inf
     longest = STARVED_INTERVAL if clock() < _starved_until else DEFAULT_INTERVAL
     seconds = min([longest, *_wanted.values()])
     is_in_force = isclose(seconds, sys.getswitchinterval(), abs_tol=SHORTEST_SWITCH_INTERVAL)  # Python rounds it
     if not is_in_force and _unlowered_interval() == DEFAULT_INTERVAL:
         sys.setswitchinterval(seconds)
+        # Remember the value, to tell it later from one that the program has set.
         _lowered = sys.getswitchinterval()
     if seconds == DEFAULT_INTERVAL:
         _lowered = None

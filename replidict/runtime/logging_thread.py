@@ -204,14 +204,14 @@ class LogThrottle:
     def log(self, key: str, now: float, text: str, level: int = logging.WARNING, most: int = 1) -> None:
         """Log a line about `key`, unless `most` lines about it have already been logged in the current minute."""
         if (key, level) not in self._counts and len(self._counts) >= KEYS_MAX:
-            key = "other hosts"
+            key = "other hosts"  # all further keys share one counter, which bounds the memory
         subject = key, level
         minute = self._counts.get(subject)
         if minute is None or now >= minute.until:
-            self._report(subject)
+            self._report(subject)  # logs how many lines were left out in the previous minute
             minute = _Minute(now + INTERVAL)
             self._counts[subject] = minute
-        minute.module = sys._getframe(1).f_globals["__name__"]
+        minute.module = sys._getframe(1).f_globals["__name__"]  # the line is logged under the caller's module
         if minute.lines < most:
             minute.lines += 1
             logger.log(level, "%s: %s", self._me, text, name=minute.module)

@@ -36,10 +36,12 @@ def memory_left() -> int | None:
         with ignoring(OSError):  # for instance because no descriptor is left
             pages = Path("/proc/self/statm").read_bytes().split()
             _, resident, file_backed, _, _, data, _ = (int(each) * resource.getpagesize() for each in pages)
+            # `_resident_limit` is cached by its argument, which changes every `LIMIT_KEPT` seconds. The limit of the
+            # address space is compared with the data, too, because the C library fills the rest with reservations.
             limits_and_usage = [
                 (_resident_limit(int(time.monotonic() / LIMIT_KEPT)), resident - file_backed),
                 (resource.getrlimit(resource.RLIMIT_DATA)[0], data),
-                (resource.getrlimit(resource.RLIMIT_AS)[0], data),  # the C library fills the rest with reservations
+                (resource.getrlimit(resource.RLIMIT_AS)[0], data),
             ]
             left = min((limit - size for limit, size in limits_and_usage if limit > 0), default=None)
     return left
@@ -61,18 +63,23 @@ def cgroup_limits(process: Path = Path("/proc/self")) -> Iterator[int]:
         groups, mounts = (os.fsdecode((process / name).read_bytes()).splitlines() for name in ("cgroup", "mountinfo"))
     except OSError:
         return
+
+    # Find the process's group in each version. A line is `id:controllers:path`, without controllers in version 2.
     paths = {}
     for line in groups:
         controllers, _, path = line.partition(":")[2].partition(":")
         if not controllers or "memory" in controllers.split(","):
             paths["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
+
+    # Find where each hierarchy is mounted, and read the limits there. Before the dash, a line has the mounted root and
+    # the mount point as its fourth and fifth fields. After the dash, it has the file system's type.
     for line in mounts:
         mount_fields, _, system_fields = (part.split() for part in line.partition(" - "))
         if len(mount_fields) < 5 or not system_fields or system_fields[0] not in paths:
             continue
         kind = system_fields[0]
         root = mount_fields[3]
-        mount_point = Path(mount_fields[4].replace("\\040", " "))
+        mount_point = Path(mount_fields[4].replace("\\040", " "))  # the kernel escapes spaces
         # A container may see only its own group, mounted under a path that is not the one in `paths`.
         own_group = paths[kind].relative_to(root) if paths[kind].is_relative_to(root) else PurePosixPath()
         for group in (own_group, *own_group.parents):
@@ -84,6 +91,7 @@ def cgroup_limits(process: Path = Path("/proc/self")) -> Iterator[int]:
 if sys.platform == "win32":
 
     def _limits() -> Iterator[int]:
+        """Yield the memory limits on Windows, in bytes: the machine's, and those of this process's job object."""
         import ctypes
 
         kernel = ctypes.WinDLL("kernel32")
@@ -104,8 +112,9 @@ if sys.platform == "win32":
             )
 
         job = JobLimits()
-        extended_limits = 9
+        extended_limits = 9  # JobObjectExtendedLimitInformation
         if kernel.QueryInformationJobObject(None, extended_limits, ctypes.byref(job), ctypes.sizeof(job), None):
+            # A limit applies only if its flag is set: JOB_OBJECT_LIMIT_PROCESS_MEMORY, or JOB_OBJECT_LIMIT_JOB_MEMORY.
             yield from (
                 limit for flag, limit in ((0x100, job.process_limit), (0x200, job.job_limit)) if job.flags & flag
             )

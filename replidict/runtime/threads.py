@@ -546,7 +546,7 @@ class Workers:
             try:
                 return self._work.popitem(last=False)[1]
             except KeyError:
-                pass  # withdrawn
+                pass  # the job of this wakeup was withdrawn, so wait for another
         return None
 
     def close(self) -> None:

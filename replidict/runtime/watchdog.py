@@ -118,7 +118,8 @@ class Watchdog:
         self._log_at = limit
 
     def check(self, turn: int, now: float) -> Stuck | None:
-        """Return whether the thread is stuck. `turn` counts the turns of its loop."""
+        """Return where and for how long the thread has been stuck, or None if it isn't. A stuck thread is also logged
+        regularly. `turn` counts the turns of the thread's loop."""
         elapsed = now - self._checked_at
         self._checked_at = now
         if turn != self._turn:
@@ -129,6 +130,8 @@ class Watchdog:
             self._stalled_for += elapsed
         if self._stalled_for < LOOK_AFTER:
             return None
+
+        # The loop has not turned for a while. Sample the thread, to tell long work from being blocked.
         previous_sample = self._last_sample
         self._last_sample = self._sample()
         sample = self._last_sample

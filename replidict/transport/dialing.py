@@ -136,9 +136,10 @@ class Pair:
         return f"{lost}; since then: {self.why_failed}" if self.why_failed else lost
 
     def unreachable(self, now: float, code: str) -> int | None:
-        """Record a failed attempt to connect. Returns the level at which to log the failure, or None if one of the same
-        kind has already been logged."""
+        """Record a failed attempt to connect, and schedule the next one. Returns the level at which to log the failure,
+        or None if one of the same kind has already been logged."""
         self._schedule_retry(now)
+        # "crossed" is harmless: both nodes have dialed each other, and one connection is enough.
         level = logging.INFO if code == "crossed" else logging.WARNING
         if code in ("occupied", "early", "moved") or (code == "absent" and not self._has_connected):
             # At first, these are normal: the founders don't all start at the same moment, and a connection from before
@@ -147,7 +148,7 @@ class Pair:
             if now - self._missed_since < MISSED_AFTER:
                 level = logging.INFO
             else:
-                code = "missed"
+                code = "missed"  # a new kind, so that the failure is logged once more, now as a warning
         return level if self.is_news(code) else None
 
     def is_news(self, code: str) -> bool:

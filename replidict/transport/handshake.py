@@ -472,8 +472,10 @@ class WireSession:
                      "give nodes and clients the same tls= or secret=")  # fmt: skip
 
     def _advance_handshake(self, body: bytearray) -> bool:
-        """Take one step of the handshake (see the diagram above). Returns True after the last one."""
+        """Handle one frame of the handshake: the peer's `Hello`, its proof, or the initiator's final ping. Returns True
+        if the handshake is now complete."""
         is_initiator = self._called is not None
+        # No frame is expected while TLS has yet to begin, or the token in the peer's `Hello` is being looked up.
         if self.state is SessionState.AWAIT_TLS or self.names_token:
             self._decode_handshake(body)  # raises the peer's reason if this is a refusal
             raise WireError("protocol", "the peer sent plain text instead of beginning TLS")
@@ -487,9 +489,11 @@ class WireSession:
                 self.state = SessionState.AWAIT_PING
                 return False
             self.output.append(frame(PING))
-        elif body != PING:
+        elif body != PING:  # the acceptor is in the state `AWAIT_PING`
             self._decode_handshake(body)  # raises the peer's reason if this is a refusal
             raise WireError("protocol", "the peer did not send the ping that ends the handshake")
+
+        # The handshake is complete. Choose the size limit for the peer's messages.
         if self.farewell is not None:  # a non-member may send only its list of members
             self._reader.max_bytes = FIRST_INPUT_MAX_BYTES
         elif self.token_id is not None or (self.is_client and not self.keeps_copy):
@@ -518,24 +522,27 @@ class WireSession:
             self._begin_proofs()
 
     def _begin_proofs(self, *certificate: bytes) -> None:
-        """Compute the transcript, with the acceptor's throwaway certificate if there is one. The initiator then sends
-        its proof."""
+        """Begin to authenticate. The proofs cover the transcript: a hash of the initiator's `Hello`, the acceptor's,
+        and the acceptor's throwaway certificate if there is one. The initiator sends its proof first."""
         assert self.peer is not None
         self.state = SessionState.AWAIT_PROOF
-        if self._called is None:
+        if self._called is None:  # this side is the acceptor, so it waits for the initiator's proof
             self._transcript = transcript_of((self._peers_hello, self._hello, *certificate))
             return
+
+        # Compute `_sides`: this side's proof, and the one that the peer must send.
         transcript = transcript_of((self._hello, self._peers_hello, *certificate))
         security = self._security
         if (token := security.token) is not None:
             self._sides = Side(token.proof(transcript)), Side(nodes_proof(token.verifier, transcript))
         elif security.mode == "secret":
-            as_saved = self.peer.release.level < TYPED_LEVEL  # such a release uses the secret as its file has it
+            # An older release uses the secret exactly as it was saved in its file. That gives the second key.
+            as_saved = self.peer.release.level < TYPED_LEVEL
             # A client has no keys yet, because it learns the cluster id only from the node's `Hello`.
             key = self._keys[1 if as_saved else 0] if self._keys else security.stretch(self.peer.cluster_id, as_saved)
             self._sides = sides_of(key, transcript)
         else:
-            self._sides = Side(), Side()
+            self._sides = Side(), Side()  # in plain mode and TLS mode, the proofs are empty
         self._send_proof()
 
     def _send_hello(self) -> None:
@@ -662,15 +669,20 @@ class WireSession:
                          f"names={self._security.names}")  # fmt: skip
 
     def _check_proof(self, proof: Hello | Proof) -> None:
-        """Authenticate the peer, and check whether it may connect."""
+        """Check the peer's proof of the token or secret. If the peer is a node, also check that it may connect.
+        `_refuse` raises an error. A node that is merely not a member is let in, only to be sent the list of members
+        (`farewell`)."""
         if not isinstance(proof, Proof) or self.peer is None:
             raise WireError("protocol", "the peer sent something other than its proof")
-        if self._verifier:
+        if self._verifier:  # the peer is a client with a token
             if not is_holders_proof(proof.mac, self._verifier, self._transcript):
                 self._refuse("token", "the token is wrong, or something between the two sides intercepts TLS")
             self._sides = Side(nodes_proof(self._verifier, self._transcript)), Side()
             self.token_id = self.peer.token_id
             return
+
+        # Each candidate is a pair: this side's proof, and the one that the peer must send. The initiator has one
+        # candidate, and the acceptor one for each key that it accepts.
         candidates = self._sides_of_acceptor() if self._sides is None else [self._sides]
         self._sides = next((sides for sides in candidates if hmac.compare_digest(proof.mac, sides[1].proof)), None)
         if self._sides is None:

@@ -537,9 +537,11 @@ class Traffic:
                 sent_before = connection.sent_bytes
                 tls = connection.session.tls
                 self.send_output(connection)
+                # Answering a caller's TLS handshake is costly, so it counts towards the limit for this tick.
                 is_accepting_tls = connection.called is None and tls is not None and not tls.up
                 if is_accepting_tls and connection.sent_bytes > sent_before:
                     self.handshakes_left -= 1
+            # Tell the owner about the data, unless it consisted of complete messages from a member.
             if connection.node is None or connection.session.incomplete:
                 self._on_data(connection)
 

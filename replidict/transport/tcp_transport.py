@@ -155,16 +155,20 @@ class Introduction(Protocol):
 def refusal(engine: MemberInterface, name: str, hello: Introduction, *, is_last_check: bool) -> tuple[str, str] | None:
     """Return why the engine refuses an authenticated member, as (code, text), or None if it accepts the member.
 
-    A caller checks once. The called node checks twice: before the caller does, and when the connection opens.
-    With the code "member", the two nodes exchange their lists of members before they part.
+    The node that has dialed checks once. The other node checks twice: during the handshake, and when the connection
+    opens. `is_last_check` is False only for the first of those two. With the code "member", the two nodes exchange
+    their lists of members before they disconnect.
     """
-    # These come first, because the engine records the release that it is asked about.
+    # Check the process and its log before its release, because `release_refusal` also records the release.
     if (process_refusal := engine.process_refusal(name, hello.process)) is not None:
         return process_refusal
     if (log_refusal := engine.log_refusal(hello.process.node_id, hello.address, hello.last_index)) is not None:
         return "duplicate", f"this node lacks writes that it has acknowledged: {log_refusal}"
     if (release_refusal := engine.release_refusal(name, hello.release)) is not None:
         return "version", release_refusal
+
+    # Check that the member shares this cluster's history, and has the node id that is known for it. An unexpected id
+    # may only mean that this node has missed the member's replacement.
     node_id = hello.process.node_id
     history_refusal = engine.history_refusal(name, node_id, hello.last_index, hello.lineage, is_last_check)
     identity_refusal = engine.identity_refusal(name, node_id)
@@ -533,11 +537,15 @@ class TcpTransport(Transport):
         self.due = -inf  # make `tick` run soon, because it closes the connection
         self._forget(connection)
         self.token_gate.forget(connection)
+
+        # Tell the engine if the peer has refused this node for its node id, or as a duplicate of a running node.
         hello = connection.session.peer
         if code == "identity" and by_peer and connection.session.proven and hello is not None:
             self._engine.on_identity_conflict(hello.address, hello.lineage)
         if code == "duplicate" and by_peer and hello is not None:
             self._engine.on_duplicate(hello.address, text)
+
+        # The connection may be a member's established one (`live`), an attempt to dial one (`calling`), or neither.
         peer = next((each for each in self._peers.values() if connection in (each.live, each.calling)), None)
         if peer is None:
             self._log_refusal(connection, code, text)

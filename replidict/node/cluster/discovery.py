@@ -153,6 +153,7 @@ class Discovery(HelperThread):
         except BaseException:
             self._node.call(steps.close)  # withdraws a proposal
             raise
+        # Update the status: the addresses at which this round has found conflicting clusters replace the earlier ones.
         self._node.call(partial(_note_other_cluster, self._node, newcomer.in_conflict, list(self._node.other_cluster)))
 
     def _report_of(self, founding: Founding | None, client: Client) -> NodeReport:
@@ -184,7 +185,8 @@ class Discovery(HelperThread):
     # -- as a member --------------------------------------------------------------------------------------------------
 
     def _survey_addresses(self) -> None:
-        """Ask the addresses to which this member has no connection, and log an error if they have another cluster."""
+        """Ask each address of `discover=` to which this member has no connection for its cluster. If there is a second
+        cluster, log an error, and report it in the node's status."""
         addresses, problem = self._lookups.result(self._check_running)
         if problem:
             self._log_throttle.log("discover=", clock(), f"discover= is incomplete: {problem}")
@@ -193,6 +195,7 @@ class Discovery(HelperThread):
         answers = self._ask_all([each for each in addresses if each not in connected], self._identify_cluster)
         other_clusters = {address: answer for address, answer in answers.items() if isinstance(answer, _OtherCluster)}
         self._found_since = {each.id: self._found_since.get(each.id, clock()) for each in other_clusters.values()}
+        # Only a cluster that will keep running (`stays`) is a conflict. The old cluster of a recovery stops by itself.
         if conflicts := {address: each.id for address, each in other_clusters.items() if each.stays}:
             self._log_throttle.log(
                 "clusters", clock(), two_clusters({self._address: own_id, **conflicts}), logging.ERROR
@@ -201,26 +204,31 @@ class Discovery(HelperThread):
             self._node.call(partial(_note_other_cluster, self._node, conflicts, addresses))
 
     def _identify_cluster(self, client: Client) -> _OtherCluster | None:
-        """Find out which cluster a node belongs to. Returns that cluster if it is not this node's.
-
-        A node of another cluster is told of this one. A node of this cluster is asked for its address and the current
-        members, because all the members that this node knows may have moved or been replaced.
-        """
+        """Find out which cluster the node behind `client` belongs to. Returns that cluster if it is not this node's,
+        and otherwise None. Along the way, the two nodes exchange what they know."""
         engine = self._node.engine
         own_id = self._node.store.member.identity.cluster_id
         if client.node_id == self._node.store.member.identity.node_id and client.node_address != self._address:
             # The other node runs on a copy of this node's directory. Its peers would refuse it, but it may have none,
             # or they may be copies as well.
             return _OtherCluster(f"{own_id} (on a copy of this node's directory)", self._will_both_keep_running(client))
+
+        # If `replidict recover` has created the other cluster from this one, its notices tell this node to stop.
         other_cluster = None
         if _is_other(client.cluster_id, self._node):
             self._fetch_notices(client)
             other_cluster = _OtherCluster(client.cluster_id, self._will_both_keep_running(client))
+
+        # One request serves two purposes. It tells another cluster of this one, if both will keep running (`stays`).
+        # And it gets the current members from a node of this cluster, because all those that this node knows may have
+        # moved or been replaced.
         seeks_own_leader = client.cluster_id == own_id and engine.state.leader is None
         if seeks_own_leader or (other_cluster is not None and other_cluster.stays):
             answer = client.request(DiscoverRequest, cluster_id=own_id, address=self._address)
             if answer.members is not None and answer.report.cluster_id == own_id:
                 self._node.call_and_wait(partial(engine.on_non_member, answer.members))
+
+        # Record the address at which this member was found, in case it has moved.
         if client.cluster_id == own_id:
             self._node.call_and_wait(partial(engine.addresses.found, client.node_id, client.node_address))
         return other_cluster

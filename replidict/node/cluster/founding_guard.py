@@ -63,15 +63,18 @@ class FoundingGuard:
         """Return why the node may not create a cluster, worded for `Status.waiting_for`. Returns None if the archive
         was empty a moment ago. This never blocks."""
         is_overdue = clock() >= self._listing_began + self._timeout
-        if self._listing is not None and is_overdue:  # it hangs, or its answer is old
+        # Discard a listing of the archive that hangs, or whose answer is too old. After a hang, allow more time.
+        if self._listing is not None and is_overdue:
             if not self._listing.done():
                 self._timeout *= 2
             self._listing = None
+        # Take the result of a finished listing: why no cluster may be created, or None if the archive is empty.
         if self._listing is not None and self._listing.done():
             listing = self._listing
             self._listing = None
             self._objection = listing.result()
             self._valid_until = clock() + FRESH_FOR
+        # Begin a new listing when the last result has expired. Until it answers, no cluster may be created.
         if self._listing is None and clock() >= self._valid_until:
             self._objection = self._objection or self._unreadable("it has not answered yet")
             self._listing = self._begin_listing()

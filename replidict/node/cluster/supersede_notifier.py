@@ -69,12 +69,12 @@ class SupersedeNotifier(HelperThread):
             try:
                 with Client(address, security=self._security, timeout=self._timeouts.handshake) as client:
                     if client.cluster_id in self._old_clusters:
-                        open_closed_in_child(lambda: client)
+                        open_closed_in_child(lambda: client)  # it stays open for long, so forks must close it
                         self._notify(client, self._old_clusters[client.cluster_id])
                     elif client.cluster_id != self._node.store.member.identity.cluster_id:
                         raise ReplidictError("the node that runs there now belongs to another cluster")
             except (UnreachableError, NotCommitted, OutcomeUnknown):
-                pause, _ = BACKOFF  # no node runs at this address, or it did not answer
+                pause, _ = BACKOFF  # no node answers here, which is normal, so reset the backoff
             except ReplidictError as error:
                 self._log(logging.INFO, f"can't be told of the recovery: {error}")
                 self._stopping.wait(pause)

@@ -237,7 +237,8 @@ class NodeRunner(ThreadRunner, ProgramListener):
     def _load_node(
         self, settings: NodeSettings, security: Security | None, join: Joiner | None, codec: Codec, shared: bool
     ) -> ExitStack:
-        """Read and check the node's files. Returns what to undo if the node can't be opened after all."""
+        """Open the node's database, creating it if necessary, check it against the settings, and build the node from
+        it. Returns what to undo if the node can't be opened after all."""
         directory = self.directory
         options = settings.options
         with ExitStack() as cleanup:
@@ -248,6 +249,9 @@ class NodeRunner(ThreadRunner, ProgramListener):
             _claim_file(directory, cleanup)
             has_just_joined = _create_if_empty(directory, settings, join, cleanup)
             store = _connect_store(directory, options.durability, log_retain, cleanup)
+
+            # A founder that has neither voted nor stored entries may still take a corrected `peers=`, or join a cluster
+            # instead. Then check that the directory fits the address and `join=`.
             if join is None:
                 take_correction(store, settings.address, settings.founders)
             elif not has_just_joined:
@@ -255,6 +259,8 @@ class NodeRunner(ThreadRunner, ProgramListener):
             _check_owner(store, directory.path, settings, security)
             if join is not None and not has_just_joined:
                 self._check_joined(store, join)
+
+            # Build the node, and apply the entries that are known to be committed.
             self.address = store.member.identity.address
             self.path = directory.path
             self.parts = NodeParts(
@@ -268,6 +274,7 @@ class NodeRunner(ThreadRunner, ProgramListener):
             self.copy = self.parts.node
             self.backups = self.parts.backups
             self._check_founders(settings.founders)
+            # Save the program's limits, for a `replidict` command that later starts this node by itself.
             if self.address == NO_NETWORK and not settings.provisional:
                 self.node.note_limits()
             self.parts.recover()

@@ -41,6 +41,7 @@ class RelayedCodec(Relay):
         return DEFAULT_CODEC.decode(self._convert(request))
 
     def _convert(self, request: msg.Convert) -> bytes:
+        """Have one of the attached programs convert a value with its codec. Raises `EncodingError` if that fails."""
         body = self.ask(msg.encode(request), CONVERT_TIMEOUT, CONVERT_TIMEOUT)
         if body is None:
             raise EncodingError(

@@ -60,11 +60,14 @@ class Lookups:
         """Return the result of a lookup, without waiting longer than `LOOKUP_TIMEOUT`. A lookup that takes longer goes
         on, and a later call gets its result. `check_stopped` is called regularly, and can end the wait with an
         exception."""
+        # Begin a lookup if none is under way, or if the earlier ones have hung for too long.
         if not self._calls or clock() >= self._repeat_at:
             first_delay, longest_delay = REPEAT_LOOKUP_AFTER
-            doublings = min(len(self._calls), 30)  # one for each lookup that hangs
+            doublings = min(len(self._calls), 30)  # one for each lookup that hangs, capped to avoid an overflow
             self._repeat_at = clock() + min(first_delay * 2**doublings, longest_delay)
             self._calls.append(CallInThread(self._look_up, f"{OWN_THREADS}discover"))
+
+        # Wait until any lookup has finished. Take the newest such one, and abandon the others.
         deadline = clock() + LOOKUP_TIMEOUT
         while (call := next((each for each in reversed(self._calls) if each.done()), None)) is None:
             check_stopped()

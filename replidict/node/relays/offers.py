@@ -46,12 +46,13 @@ class Offer:
                 pass
 
     def _serve(self) -> bool:
-        """Answer the requests of one connection. Returns whether to connect again, because the node process has closed
-        the connection after a timeout."""
+        """Connect to the node process, and answer its requests until the connection ends. Returns whether to connect
+        again. That is the case if an answer can't be sent, because the node process disconnects a program that is too
+        slow."""
         with unix.call(self._directory) as sock:
             self._sock = sock
             sock.setblocking(True)
-            if self._stopped:
+            if self._stopped:  # `stop` may have run before `_sock` was set
                 return False
             sock.sendall(frame(msg.encode(self._offer)), NO_SIGPIPE)
             while body := unix.receive(sock):

@@ -145,7 +145,8 @@ class RepairCoordinator:
         return False
 
     def _inquiry(self, question: RepairQuestion) -> _Inquiry:
-        """Return the recent inquiry for this node, or begin one."""
+        """Return the checks for the damaged node that asks: a call back to its address, and the last heartbeat round
+        before its question. If there are no recent ones from this term, begin them, which starts the call."""
         state = self._state
         now = self._state.clock()
         oldest_valid = now - CALL_VALID - state.options.election_timeout

@@ -96,6 +96,7 @@ class Repair:
             return None
         repair = cls(directory, record)
         if record.stage == "joining" and (directory / FILE_NAME).exists():
+            # The new database exists, so the earlier process has stopped just before it could record its success.
             repair._finish()
             return None
         identity = identity_of(directory)
@@ -103,7 +104,8 @@ class Repair:
         return repair if identity is None or identity.node_id == record.old.node_id else None
 
     def question(self, address: str, voter_count: int) -> RepairQuestion:
-        """Return what to ask the leader next. The node must answer calls to `address` with its new id."""
+        """Return what to ask the leader next. If the leader has approved the repair, first move the damaged files
+        aside. The node must answer calls to `address` with its new id."""
         if self.record.stage == "moving":
             self._move_files()
         record = self.record
@@ -122,13 +124,18 @@ class Repair:
         )
 
     def on_verdict(self, verdict: RepairVerdict, create_database: Callable[[InitialState], object]) -> bool:
-        """Take the step that a verdict allows. Returns whether the successor can be opened now. Raises
-        `RepairRefusedError` if there is no room."""
+        """Advance the repair as far as the leader's verdict allows. Returns whether it is complete, so that the node
+        can be opened under its new id. Raises `RepairRefusedError` if the disk has no room.
+
+        The stages are "asking" for approval, "moving" the damaged files aside (which `question` does), "joining" the
+        cluster again, and "admitted".
+        """
         record = self.record
         if verdict.outcome == "approved" and record.stage == "asking":
             self._check_room(verdict.used_bytes)
             self._save(stage="moving", voter=verdict.voter)
         elif (listed := verdict.members) is not None and record.stage == "joining":
+            # The leader has added the new id, and has sent the members with which the empty database begins.
             members = schema.Members(
                 listed.index, listed.voters, listed.learners, listed.node_ids, listed.readers, listed.autopilot
             )
@@ -145,6 +152,7 @@ class Repair:
             ) from error
 
     def _move_files(self) -> None:
+        """Move the damaged files into the repair's folder, and advance to the stage "joining"."""
         record = self.record
         folder = self.directory / record.folder
         logger.warning(
@@ -154,6 +162,7 @@ class Repair:
             record.finding,
             folder,
         )
+        # Write this marker first, so that a node without files never creates a cluster of its own after a crash.
         write_atomically(self.directory / JOINING, record.new_id)
         for name in NODE_FILES:
             set_aside(self.directory / name, folder)

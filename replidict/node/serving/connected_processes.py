@@ -228,13 +228,15 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         return None
 
     def _pong(self, process: _RemoteProcess, echo: float) -> None:
-        """Answer a ping. `echo` is the process's own timestamp, because the two sides share no clock."""
+        """Answer a ping with this node's progress and the age of its copy, by which the process judges the node. `echo`
+        is the process's own timestamp, because the two sides share no clock."""
         if process.connection.full:
             return  # the queued data shows that this node is alive
         engine = self._node.engine
         copy_age = max(engine.clock() - engine.read_index.fresh_as_of, 0.0)
         state = engine.state
         cluster_time = self._node.cluster_clock.now()
+        # A partial copy is not sent entries that don't concern it, so send it the status and the node's progress now.
         if isinstance(feed := process.feed, EffectFeed):
             if self._last_summary is None:  # there was no step since the first process came, so there is no status
                 self._report_status(engine.clock())

@@ -250,7 +250,8 @@ class CopyFeed(ABC, Generic[Served]):
         return process.term_id is None and node.machine.applied_index >= process.oldest_state
 
     def _renew(self, process: Served, request: msg.Renew) -> None:
-        """Renew a process's leases in this node's own session, and tell it which of them are open."""
+        """Renew a process's leases with a write in this node's own session. Once that is applied, tell the process
+        which of them are still open. A process with a token can renew only that token's leases."""
         proposals = self._node.proposals
         coordination = self._node.machine.coordination
         token = process.token
@@ -267,8 +268,8 @@ class CopyFeed(ABC, Generic[Served]):
                 self._send(process, msg.Renewed(request.sent, [*filter(coordination.clock.is_open, leases)]))
 
         if process.renewal is not None and not process.renewal.answered:
-            proposals.expire(process.renewal, 0.0)  # so that they don't pile up while there is no leader
-        write = Write(operation, 16 * len(leases), on_answered)
+            proposals.expire(process.renewal, 0.0)  # so that renewals don't pile up while there is no leader
+        write = Write(operation, 16 * len(leases), on_answered)  # the number estimates its size in bytes
         process.renewal = write
         with suppress(ReplidictError):  # raised if the node is read-only
             proposals.submit(write, first=True, is_call=False)
@@ -313,15 +314,17 @@ class CopyFeed(ABC, Generic[Served]):
             raise WireError("protocol", "it has sent a command that only a leader may append")
         if isinstance(decoded, cmd.Batch):
             self._on_batch(process, decoded)
+            # Count the writes for the statistics, unless the batch is a resent one.
             if (batch_id := (decoded.session, decoded.sequence)) > process.last_counted_batch:
                 process.last_counted_batch = batch_id
                 process.writes += sum(map(cmd.count_writes, decoded.operations))
+        # The feed may rewrite the command, or drop it. If the queue is full, the process will resend the command.
         to_forward = command if process.feed is None else process.feed.accept(decoded, command)
         if to_forward is not None and len(process.commands) < COMMANDS_MAX:
             process.commands.append(to_forward)
         self._forward_queued(process)
         self._visit(process)
-        self._node.engine.needs_replication = True  # a full step is not needed
+        self._node.engine.needs_replication = True  # makes the node take another step soon; a short one is enough
 
     def _on_batch(self, process: Served, batch: cmd.Batch) -> None:
         """Called with each batch of a process, before it is sent to the leader."""
@@ -350,22 +353,23 @@ class CopyFeed(ABC, Generic[Served]):
     # -- messages to processes ----------------------------------------------------------------------------------------
 
     def _feed(self) -> None:
-        """Send the node's status to the processes that are due, and the newly applied entries or their effects. A
-        process stays due, at the end of the queue, unless it has nothing left to send or receive."""
+        """Send the node's status, and the newly applied entries or their effects, to the processes in `_due`. A process
+        that still has something to send or receive moves to the end of that queue, and the others leave it."""
         self._report_status(self._node.engine.clock())
         if self._node.store.table.due:  # once the table is written, a restart can't continue older watches
             self._report_progress_to_watches()
         work = 0
         for process_id, process in list(self._due.items()):
             feed = process.feed
+            # Limit the work for partial copies in one step. Those that are skipped come first in the next step.
             if work >= STEP_BYTES and not isinstance(feed, LogFeed):
-                self._node.engine.needs_replication = True  # those that were left out come first in the next step
+                self._node.engine.needs_replication = True  # makes the node take that step soon
                 continue
             if feed is not None:
                 work += self._send_due(process, feed)
             del self._due[process_id]
             is_idle = feed is None or (feed.is_idle and not process.commands and self._can_feed(process))
-            if process.connection.dead or not is_idle:
+            if process.connection.dead or not is_idle:  # a dead one stays, so that the next step removes it
                 self._due[process_id] = process
         self._logs.end_step()
 
@@ -547,6 +551,8 @@ class CopyFeed(ABC, Generic[Served]):
             self._node.call(lambda: self._reply(process, reply))
 
     def _reply_to(self, request: msg.Request) -> msg.Reply:
+        """Carry out a request to list the programs, list the members, change the members or transfer leadership. This
+        may block, so it runs in a worker thread."""
         if isinstance(request, msg.GetPrograms):
             return msg.Reply(request.number, programs=self._cluster.programs())
         if not isinstance(request, msg.ChangeMembers):

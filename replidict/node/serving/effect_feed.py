@@ -301,14 +301,15 @@ class EffectFeed(Feed):
         return bool(self._watches)
 
     def on_outcome(self, command_id: tuple[int, int] | bytes, outcome: SessionOpened | BatchApplied) -> None:
-        """Report the outcome of a command, and follow the leases and requests that it has made."""
+        """Queue the outcome of a command for the process. If the outcome is final, stop waiting for the command, and
+        begin to report on the leases, and the requests for locks and jobs, that it has opened."""
         if isinstance(outcome, SessionOpened):
             self._outcomes.append(fx.SessionOutcome(outcome.nonce, outcome.session))
         else:
             results = outcome.results
             sent_results = results.name if isinstance(results, Refusal) else results
             self._outcomes.append(fx.BatchOutcome(outcome.session, outcome.sequence, sent_results))
-            if results is Refusal.GAP:  # another copy of the batch may still be on its way
+            if results is Refusal.GAP:  # not final, because a resent copy of the batch may still be applied
                 self._notify()
                 return
         del self._feeds.of_outcome[command_id]
@@ -367,9 +368,12 @@ class EffectFeed(Feed):
 
     @override
     def send(self) -> int:
-        """Search and send the next chunks. Returns the amount of work, in the unit of `CHUNK_BYTES`."""
+        """Do one step's share of the work for this process: collect keys, send part of a scan's answer, and send part
+        of an update. Returns roughly how many bytes that was. Collecting keys counts as one chunk."""
         work = 0
-        if self._gatherings:  # even if the connection is full, because an unfinished one keeps a view of the dict
+        # Go on collecting keys even if the connection is full, because an unfinished `Gathering` keeps a view of the
+        # dict.
+        if self._gatherings:
             self._gatherings[0].advance()
             work += chunks.CHUNK_BYTES
             if self._gatherings[0].is_done:
@@ -385,7 +389,7 @@ class EffectFeed(Feed):
             self._update, size = self._send_chunk(self._update)
             work += size
         if self._has_work:
-            self._node.engine.needs_replication = True  # a full step is not needed
+            self._node.engine.needs_replication = True  # makes the node take another step soon; a short one is enough
         return work
 
     @property
@@ -475,11 +479,14 @@ class EffectFeed(Feed):
         return [*map(history.batch, range(min(starts, default=history.end), history.end))]
 
     def _keys_of_update(self) -> tuple[list[Stream], bool]:
-        """Return what an update says about the copied keys, and whether that replaces the copy."""
-        batches = self._take_batches(self._taps.values())
+        """Return the streams of effects that bring the copied keys up to date, and whether they replace the whole
+        copy."""
+        batches = self._take_batches(self._taps.values())  # None if the history has dropped changes
         if self._needs_all_keys or batches != [] or self._new_prefixes:
             self._copy_changed_at = self._machine.revision
-        if self._needs_all_keys or batches is None:  # None means that the history has dropped changes
+        if self._needs_all_keys or batches is None:
+            # Start over: mark everything that the process follows as unsent. A process that has reconnected may get
+            # only what it has missed.
             self._needs_all_keys = False
             self._new_prefixes = [*self._prefixes]
             self._changed_keys = dict.fromkeys(self._pins.values())
@@ -489,6 +496,8 @@ class EffectFeed(Feed):
         else:
             changes = self._changes_of_copy(batches)
         streams = [] if changes is None else [changes]
+
+        # Add all keys under the prefixes that the process has no copy of. Collecting them may take several steps.
         if self._new_prefixes:
             prefixes = outermost(self._new_prefixes)
             self._new_prefixes = []
@@ -498,17 +507,24 @@ class EffectFeed(Feed):
         return streams, changes is None
 
     def _missed_changes(self) -> Stream | None:
-        """Return the changes that a reconnected process has missed, or None if it needs all its keys again."""
+        """Return the changes that a reconnected process has missed, or None if it needs all its keys again.
+
+        This uses up the process's request to resume. If the process can resume, `_new_prefixes` is narrowed to the
+        prefixes that it has no copy of yet.
+        """
         resume = self._resume
         self._resume = None
         history = self._node.history
         machine = self._machine
+        # The history must have all changes since the process's revision, and its old prefixes must still be copied.
         if resume is None or not history.oldest <= resume.revision <= machine.revision:
             return None
         resumed_prefixes = {*resume.prefixes}
         kept_prefixes = tuple(prefix for prefix in self._prefixes if pack_text(prefix) in resumed_prefixes)
         if not kept_prefixes or len(kept_prefixes) != len(resumed_prefixes):
             return None
+        # Deadlines are not in the history, so list the keys whose deadline may have changed. Either list is None if it
+        # can't be made.
         retimed = self._node.deadline_history.since(resume.index)
         if retimed is None:
             return None

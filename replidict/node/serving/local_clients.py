@@ -40,7 +40,8 @@ class LocalClients:
             self._node.after_step += (self._step,)
 
     def _new_transport(self) -> TcpTransport:
-        """Return a transport that has neither a port nor peers."""
+        """Return a transport that serves only the clients whose sockets are passed to it. It has no port and no
+        peers."""
         engine = self._node.engine
         identity = self._node.store.member.identity
         transport = TcpTransport(
@@ -56,7 +57,7 @@ class LocalClients:
             timeouts=Timeouts.of(engine.state.options),
             programs=ProgramListener(),
         )
-        transport.leave()
+        transport.leave()  # makes it refuse any caller that claims to be a node
         return transport
 
     def _step(self) -> None:

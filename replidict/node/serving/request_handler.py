@@ -536,12 +536,14 @@ class RequestHandler(RequestListener):
         return (access := self.access_of(token_id)) is not None and access.may_read(key)
 
     def _increment(self, request: msg.IncrementRequest, call: _Call) -> Answer:
+        """Add to the number under a key, and answer with the sum."""
         key = decode_key(request.key)
         by = decode_untrusted(request.by)
         default = decode_untrusted(request.default)
         try:
             total = run(self._node, self._operations.increment, key, by, default, call.seconds_left)
         except (TypeError, OverflowError) as error:
+            # `_serve` would log a plain `TypeError` or `OverflowError` as an internal error, so convert it.
             if isinstance(error, ReplidictError):
                 raise
             raise ReplidictError(str(error)) from error
@@ -573,6 +575,8 @@ class RequestHandler(RequestListener):
         pairs = [(decode_key(entry.key), values.decode(entry.value or b"")) for entry in entries]
         encoded = encoded_pairs(pairs, values.codec, self._options)
         operation: cmd.Operation = cmd.Update(encoded)
+
+        # Create the queues of any imported jobs, unless they exist. `True` asks for a queue, not a stream.
         jobs = [importing(key, entry.job) for (key, _), entry in zip(pairs, entries, strict=True) if entry.job]
         for prefix in dict.fromkeys(job.prefix for job in jobs):
             run(self._node, ensure_stream_or_queue, prefix, True, call.seconds_left)

@@ -116,12 +116,15 @@ class TokenQueries(PendingQueries):
 
     @override
     def _answer_to(self, query: Query) -> fx.Answer:
-        """Answer a query. The time spent on checking a transaction's ranges is limited for each token."""
+        """Answer a query. Checking the key ranges that a transaction has read may take long, so each token gets only
+        `SEARCH_SHARE` of the node's time for that. Raises `ReadTimeout` if the token has used too much."""
         has_ranges = isinstance(query, Find) and query.expected is not None and query.expected.ranges
         if not has_ranges:
             return answer_for(self.access, self._node, query)
         allowance = self.allowance
         began = self._node.engine.clock()
+        # Each second of CPU time puts the token 1 / SEARCH_SHARE seconds in debt. It may owe `SEARCH_BURST` CPU
+        # seconds.
         if allowance.search_debt_until > began + SEARCH_BURST / SEARCH_SHARE:
             raise ReadTimeout(f"the transactions of the token {self.access.name!r} keep this node too busy: try again")
         cpu_before = thread_time()

@@ -309,9 +309,12 @@ class AttachedRunner(RemoteRunner):
             self._log_throttle.log("archive", clock(), why)
 
     def _adopt_settings(self, attached: msg.Attached) -> None:
-        """Remember the node process's settings, so that this program can restart that process if it exits.
+        """React to being accepted by a node process: run this program's codec and `discover=` function for it if it
+        asks for them, and remember its settings, so that this program can restart it if it exits.
+
         `replidict serve` doesn't send its settings, so a program attached to it can restart the node only if the
-        program was given the node's `address=`."""
+        program was given the node's `address=`.
+        """
         if attached.wants_codec and not isinstance(self._codec, FaithfulCodec):
             self._offer("codec=", msg.OfferCodec(), ValueConverter(self._codec))
         if attached.wants_discover and self._source is not None:
@@ -319,25 +322,28 @@ class AttachedRunner(RemoteRunner):
         if self._attach_only:
             return
         self._compare_security(attached)
+        # Provisional settings are those that the `replidict` command has chosen itself, so they are not kept.
         if attached.settings is not None and not attached.settings.provisional:
             self._settings = attached.settings
         elif attached.address != NO_NETWORK and self._settings is not None and self._settings.address == NO_NETWORK:
-            self._settings = None
+            self._settings = None  # this program lacks the node's address, so it can't restart the node
 
     def _offer(self, name: str, message: msg.OfferCodec | msg.OfferDiscover, answer: Callable[[bytes], bytes]) -> None:
-        """Run this program's code for the node process that has just accepted it. `name` is that of the argument."""
-        if workers_will_be_forked():
+        """Start a thread that answers the node process's requests with `answer`, which runs this program's codec or
+        `discover=` function. It replaces the thread for the previous node process. `name` is "codec=" or
+        "discover="."""
+        if workers_will_be_forked():  # uWSGI's first process must not start threads before it forks
             return
-        previous = self._offers.get(name)
+        previous_offer = self._offers.get(name)
         try:
             offer = Offer(self.path, message, answer)
             self._offers[name] = offer
-        except RuntimeError as error:
+        except RuntimeError as error:  # no thread can be started
             reraise_signal()
             self._log_throttle.log(name, clock(), f"this program can't run its {name} for the node: {error}")
             return
-        if previous is not None:
-            previous.stop()
+        if previous_offer is not None:
+            previous_offer.stop()
         if self._closing:  # `close` may have missed the new offer
             offer.stop()
 
@@ -383,6 +389,7 @@ class AttachedRunner(RemoteRunner):
             elif self._starting is None:  # this program runs the node, which is already listening
                 return self._connect_or_start()
         else:
+            # The node process is starting. Keep track of it only if it has neither finished nor failed after the wait.
             self._starting = None
             try:
                 if not starting.is_over(seconds):
@@ -397,6 +404,7 @@ class AttachedRunner(RemoteRunner):
         the directory's lock if another process has handed it over."""
         if self._settings is None or clock() < self._may_start_at:
             return False
+        # If this program has just closed its node for another process, give that process time to lock the directory.
         if self._node_in_program is not None and self._node_in_program.stands_back():
             return False
         if self.copy.read_only is not None:  # the files were lost, so a new node would begin with an empty dict
@@ -408,6 +416,7 @@ class AttachedRunner(RemoteRunner):
             if (command := node_command()) is not None:
                 self._starting = NodeStart(command, directory, self._settings, self._source)
             else:
+                # No process can be started, as in a frozen application, so run the node inside this program.
                 new_node = NodeInProgram(directory, self._settings, self._codec, self._source)
                 failed_node = self._node_in_program
                 self._node_in_program = new_node
@@ -415,10 +424,11 @@ class AttachedRunner(RemoteRunner):
                     failed_node.close()
         except InUseError:
             return False
-        except AttachOnlyError:
+        except AttachOnlyError:  # the node has an address that this program was not given, so it may only attach
             self._settings = None
             return False
         except (OSError, StorageError) as error:
+            # A `StorageError` is final. A lack of resources may pass, so it becomes a plain `ReplidictError`.
             cause = error.__cause__
             if isinstance(error, StorageError) and not (isinstance(cause, OSError) and cause.errno in EXHAUSTED):
                 raise
@@ -427,10 +437,11 @@ class AttachedRunner(RemoteRunner):
 
     def _seek(self) -> socket.socket | None:
         """Return a connection to the node, or None. The copy's thread calls this, so it must not block for long."""
-        sock = self._first_connection
+        sock = self._first_connection  # made when the dict was opened, and used only once
         self._first_connection = None
         try:
             sock = sock or self._connect_or_start()
+        # An exception stops the copy, so raise only the errors that another attempt would not cure.
         except (StorageError, RemovedError):
             raise
         except ValueError as error:
@@ -453,8 +464,11 @@ class AttachedRunner(RemoteRunner):
 
     @override
     def _after_stop(self, has_stopped: bool) -> None:
-        """Stop what this program runs for the node, and disconnect. If no other process uses the dict, the directory is
-        no longer locked when this returns."""
+        """Finish closing the dict: stop the node and the threads that this program runs for it, and disconnect. If no
+        other process uses the dict, the directory is no longer locked when this returns.
+
+        `has_stopped` says whether the copy's thread has ended. If it hasn't, this must not wait.
+        """
         starting = self._starting
         self._starting = None
         if starting is not None:
@@ -466,9 +480,10 @@ class AttachedRunner(RemoteRunner):
             if has_stopped:
                 offer.thread.join(LEAVE_WITHIN)
         if has_stopped:
+            # A node with `discover=` takes longer to stop, because it first hands over its vote.
             discovers = self._settings is not None and self._settings.discover is not None
             self._disconnect(LEAVE_WITHIN + (HAND_OVER_WITHIN if discovers else 0.0))
-        elif self._is_released:
+        elif self._is_released:  # the copy has stopped after all, so it no longer uses the connections
             self._disconnect(0.0)
 
     def _disconnect(self, seconds: float) -> None:

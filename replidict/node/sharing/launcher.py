@@ -85,6 +85,8 @@ class NodeStart:
         try:
             if sys.platform == "win32":
                 raise NotImplementedError
+
+            # Start the process, with its end of the socket pair as all three of its standard streams.
             environment = {
                 name: text for name, text in os.environ.items() if not name.startswith("PYTHON") or name in _PASSED_ON
             }
@@ -102,6 +104,8 @@ class NodeStart:
             finally:
                 os.close(child_fd)
             self._channel.theirs.close()
+
+            # Send it the lock's descriptors, the folders to import from (preceded by their length), and the settings.
             package = Path(__file__).parents[2]
             folders = [package, package.parent, *(each for each in sys.path if os.path.isabs(each))]
             import_path = os.fsencode("\0".join(map(str, folders)))
@@ -188,7 +192,9 @@ def node_command() -> list[str] | None:
     version = "python{}.{}".format(*sys.version_info)
     for interpreter in (sys.executable, *(f"{prefix}/bin/{version}" for prefix in (sys.prefix, sys.base_exec_prefix))):
         if os.path.basename(interpreter or "").startswith("python") and os.access(interpreter, os.X_OK):
+            # An older release may have been installed while this program runs. It has the script in another place.
             is_rolled_back = _OLD_SCRIPT.exists() and not (_SCRIPT / "__main__.py").exists()
+            # -P and -S keep the script's folder and `site` out of the imports. The program sends its own path.
             return [interpreter, "-PS", str(_OLD_SCRIPT if is_rolled_back else _SCRIPT)]
     return None
 

@@ -93,6 +93,8 @@ def run(channel: socket.socket, lock: list[int]) -> None:
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):  # raised on macOS, which reports "unlimited" but accepts less
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+
+    # Read the settings, which the starting program sends as one frame: a length of four bytes, then the body.
     size = int.from_bytes(channel.recv(4, socket.MSG_WAITALL), "big")
     settings = msg.decode_settings(channel.recv(size, socket.MSG_WAITALL))
     source = RelayedSource() if settings.discover == [] else None  # an empty list stands for a function
@@ -102,6 +104,8 @@ def run(channel: socket.socket, lock: list[int]) -> None:
     logger = logging.getLogger("replidict")
     logger.addHandler(process)
     logger.setLevel(logging.DEBUG)
+
+    # Open the node, and send the program the outcome.
     runner = None
     try:
         runner = open_shared(Directory(path, lock), process, process.codec or DEFAULT_CODEC, source, repair_source)
@@ -111,6 +115,9 @@ def run(channel: socket.socket, lock: list[int]) -> None:
     with suppress(OSError):  # raised if the program has exited, or has found another node process
         channel.sendall(ANSWER_MARK + msg.encode(answer))
         channel.shutdown(socket.SHUT_WR)  # closing is not enough: PyInstaller's bootloader has the socket open, too
+
+    # The channel is also this process's standard streams. Point those to the null device, because nobody reads them
+    # from now on.
     channel.detach()
     devnull = os.open(os.devnull, os.O_RDWR)
     for number in range(3):
@@ -137,19 +144,23 @@ class _Lifetime:
         self._stop_by = min(self._stop_by, clock() + STOP_WITHIN)
 
     def run(self, runner: NodeRunner) -> None:
-        """Run the node while it is needed, then close it."""
+        """Run the node until it fails, no program uses it, `replidict serve` takes it over, or a signal stops it. Then
+        close it."""
         idle_deadline = clock() + GRACE
         while runner.node.failure is None:
+            # Wait briefly for a connection from the node's thread: that of the last program to leave, or of a process
+            # that asks for the directory's lock (`GiveWay`).
             with suppress(Empty):
                 message, sock = self._process.gone.get(timeout=POLL_INTERVAL)
-                if isinstance(message, msg.GiveWay) and sys.platform != "win32":  # pass the directory's lock on
+                if isinstance(message, msg.GiveWay) and sys.platform != "win32":
                     lock = [os.dup(each) for each in runner.directory.lock.descriptors]
                     runner.directory.lock.handed_over()
                     runner.close()
-                    socket.send_fds(sock, [b"!"], lock)
+                    socket.send_fds(sock, [b"!"], lock)  # descriptors can't be sent without at least one byte
                     return
                 self._closing_programs.append(sock)
-                idle_deadline = clock() + (GRACE if message is None else 0.0)  # None: the program has died
+                # If the program has died (`message` is None), wait a moment in case it is restarted.
+                idle_deadline = clock() + (GRACE if message is None else 0.0)
             users = runner.users()
             # After a stop signal, wait only for programs in the same control group. Those in other groups start a
             # new node process when this one exits.
@@ -157,6 +168,7 @@ class _Lifetime:
                 if clock() >= self._stop_by or _control_group("self") not in map(_control_group, users):
                     break
             elif users:
+                # The node stays for other programs, so those that are closing need not wait for this process to exit.
                 while self._closing_programs:
                     self._closing_programs.pop().close()
             elif clock() >= idle_deadline:
