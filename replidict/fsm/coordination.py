@@ -108,16 +108,21 @@ class CoordinationState:
     def tick(self, tick: cmd.Tick) -> None:
         """Advance the clock, and remove keys and leases that have expired. Also delete some *orphans*: rows of
         deadlines and jobs that were left behind when many keys were cleared."""
+        # `dirty` names the rows that must be written to disk.
         if tick.milliseconds > self.clock.now:
             self.dirty.add("clock")
-        if tick.token > self.locks.token:  # after a recovery or restore, skip what may have been handed out already
+        # After a recovery or restore, skip the lock tokens and the numbers of jobs and stream entries that may have
+        # been handed out already.
+        if tick.token > self.locks.token:
             self.locks.token = tick.token
             self.queues.skip()
             self.dirty.add("token")
+
         cleanup = self.due(tick.milliseconds)
         self.clock.now = self.clock.time_after(tick.milliseconds)
         self.expired += len(cleanup.keys) + len(cleanup.leases)
         self._carry_out(cleanup, "expire")
+
         for position in self._orphans[-self.limit :]:
             self.leases.delete_orphan(position)
             self.queues.dirty_jobs.add(position)  # there is no such job, so this deletes its row
@@ -181,7 +186,8 @@ class CoordinationState:
         return pairs
 
     def _carry_out(self, cleanup: Cleanup, kind: Literal["delete", "expire"]) -> None:
-        """Remove the keys first, and then end the leases and requests. `kind` is what watches see for the keys."""
+        """Do what `cleanup` lists: remove its keys, then end its leases with their locks and jobs, and handle the jobs
+        whose delay or time limit is over. `kind` is what watches see for the keys."""
         if cleanup is _NOTHING:
             return
         if cleanup.keys:
@@ -190,6 +196,7 @@ class CoordinationState:
             self.leases.remove(lease)
         self.locks.end(cleanup.leases)
         self.queues.end(cleanup.leases, cleanup.jobs)
+        # A lease that is too large to end in one log entry loses only some of its requests for locks and jobs.
         for lease, request in cleanup.requests:
             if (lock_name := self.locks.requests_of(lease).get(request)) is not None:
                 self.locks.release(lock_name, request)
@@ -272,11 +279,8 @@ class CoordinationState:
             cleared_positions = list(positions)
             deadline_orphans = self.leases.orphan(with_keep_alive(cleared_positions))
             job_orphans = self.queues.orphan(with_keep_alive(cleared_positions))
-            if deadline_orphans and job_orphans:
-                self._orphans += {
-                    *with_keep_alive(deadline_orphans),
-                    *with_keep_alive(job_orphans),
-                }  # a key may have both rows
+            if deadline_orphans and job_orphans:  # a key may have both rows, so remove duplicates
+                self._orphans += {*with_keep_alive(deadline_orphans), *with_keep_alive(job_orphans)}
             else:
                 self._orphans += deadline_orphans + job_orphans
             self._orphans.sort()

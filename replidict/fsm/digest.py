@@ -141,10 +141,14 @@ class StateDigest:
         self._buffered_bytes += changes.bytes
         only_has_key_changes = not (changes.system_rows or changes.deleted or self._deleted)
         if only_has_key_changes and len(self._changes) < GATHER_ROWS and self._buffered_bytes < GATHER_BYTES:
-            return
+            return  # the usual case: too little has been buffered to be worth hashing
+
+        # Removed keys wait in a backlog, from which their hashes are subtracted a part at a time.
         if self._deleted:  # work off more than is added, so that the backlog shrinks
             self._hash_deleted(SETTLE_ROWS + len(changes.deleted))
         self._deleted += changes.deleted
+
+        # For each named row, keep its content from before its first change, and from after its last one.
         if changes.system_rows:
             for name in with_keep_alive(changes.system_rows):
                 if name not in self._system_rows_before:
@@ -152,8 +156,10 @@ class StateDigest:
             self._system_rows_after.update(changes.system_rows)
         if len(self._system_rows_before) >= GATHER_ROWS:
             self._hash_system_rows()
+
         if len(self._changes) > SETTLE_ROWS:
-            # Don't hash the new changes yet: if there are many, applying them has already delayed writes.
+            # There is a backlog of changed keys, so hash a part of the older ones. Don't hash the new changes yet: if
+            # there are many, applying them has already delayed writes.
             older_count = len(self._changes) - len(changes.rows)
             self._hash_key_changes(min(older_count, SETTLE_ROWS + len(changes.rows)))
         elif len(self._deleted) <= SETTLE_ROWS:  # there is no backlog, so the whole buffer can be hashed at once
@@ -193,9 +199,10 @@ class StateDigest:
 
     def settle(self) -> int:
         """Hash the rows that have changed, and return the sum of the hashes of all rows."""
-        while self._deleted:  # in parts, because the hashes take memory
+        while self._deleted:  # subtract the removed keys in parts, because their hashes take memory
             self._hash_deleted(SETTLE_ROWS)
         self._hash_key_changes(len(self._changes))
+        # For each changed session, replace its old hash in the sum with its new one. None means that it was closed.
         for number, session in self._changed_sessions.items():
             self._other_sum -= self._session_hashes.pop(number, 0)
             if session is not None:

@@ -123,10 +123,13 @@ class FrozenView(Mapping[Hashable, "Item"]):
         return pairs if self._plain else ((key_at(key, item.key), item) for key, item in pairs)
 
     def _chunks(self, backwards: bool) -> Iterator[Iterable[tuple[Hashable, Item]]]:
-        """Yield the pairs in chunks. They are read directly from the map until a key is added or removed. After that,
-        each remaining key is looked up."""
-        last_position = -1
-        old_items = self._old_items
+        """Yield the view's (key, item) pairs in chunks, while another thread may be changing the map.
+
+        This iterates over the live map until a key is added or removed. From then on, `_pairs_after` looks up each of
+        the remaining keys, which is slower.
+        """
+        last_position = -1  # in the insertion order, of the last pair that was yielded
+        old_items = self._old_items  # what the keys that have changed had when the view began
         pairs = reversed(self._items.items()) if backwards else iter(self._items.items())
         while True:
             try:
@@ -179,7 +182,9 @@ class FrozenView(Mapping[Hashable, "Item"]):
             while keys:
                 chunk = keys[: -PART - 1 : -1]  # the last `PART` keys, in reverse
                 del keys[-PART:]
-                current_items = [*map(self._items.get, chunk)]  # before `_old_items`, which gets a changing key first
+                # Prefer the item that a key had when the view began. Read the live map first: the thread that changes a
+                # key saves its item in `_old_items` before it does so.
+                current_items = [*map(self._items.get, chunk)]
                 pairs = zip(chunk, map(self._old_items.get, chunk, current_items), strict=True)
                 yield [(key, item) for key, item in pairs if item is not None and key not in removed_items]
                 yield_gil()
@@ -829,7 +834,9 @@ class KeyMap:
 
         `pending` has the new item of each key, or None to remove the key. `in_place` promises that no key is removed.
         """
+        # A tuple is the canonical form of any key but a str or None, and a `plain` map has no such key.
         self.plain = self.plain and tuple not in map(type, pending)
+        # Until `items` is up to date, readers use an overlay that has all the changes. Then they get `final_map`.
         if self._evicted:
             final_map = self._overlay(dict.fromkeys(self._evicted) | pending)
             self._remove_evicted()

@@ -39,13 +39,15 @@ class KeyRuns:
         self._copied_before = 0  # keys from this position on have not been copied yet
 
     def advance(self, next_position: int) -> bool:
-        """Sort another run, if there are enough new keys. Returns whether there may be more to do."""
+        """Sort up to `RUN` more keys into a *run*, a sorted tuple that never changes. Nothing is sorted until that many
+        keys are new. `next_position` is the position of the map's next new key. Returns whether there may be more to
+        do."""
         if self._copied_count > 2 * len(self._items):  # most keys in the runs are stale, so start over
             self._runs = []
             self._unsorted = []
             self._copied_count = 0
             self._copied_before = 0
-        if not self._unsorted:
+        if not self._unsorted:  # copy the keys that were added to the map since the last time
             if self._count_new(next_position) < RUN:
                 return False
             self._unsorted = [*self._new_keys(next_position)]
@@ -61,6 +63,7 @@ class KeyRuns:
         if len(self._unsorted) + self._count_new(next_position) > UNSORTED_MAX:
             return None
         first, end = key_range.bounds()
+        # Scan the keys that are not sorted yet, and bisect each sorted run.
         candidates = key_range.among(self._unsorted) + key_range.among(self._new_keys(next_position))
         for run in self._runs:
             if len(candidates) > max_keys:
@@ -70,6 +73,7 @@ class KeyRuns:
             candidates += run[start:stop]
         if len(candidates) > max_keys:
             return None
+        # Runs never change, so they may have keys that were removed since, or that another run has, too.
         return [item for item in map(self._items.get, dict.fromkeys(candidates)) if item is not None]
 
     def _count_new(self, next_position: int) -> int:

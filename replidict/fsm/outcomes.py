@@ -163,7 +163,8 @@ COLUMN_BYTES = 256 * 1024
 
 
 def in_columns(rows: Iterable[tuple[int, bytes, bytes, int]]) -> Iterator[Columns]:
-    """Group rows of (position, key, value, revision)."""
+    """Cut rows of (position, key, value, revision) into batches, and yield each batch as four columns. A batch ends
+    after `COLUMN_ROWS` rows, or once its values have `COLUMN_BYTES`."""
     rows = iter(rows)
     while True:
         batch = []

@@ -157,19 +157,23 @@ def cancel_job(keys: KeyMap, op: cmd.CancelJob) -> cmd.Result:
 
 
 def destroy_entries(keys: KeyMap, op: cmd.DestroyEntries) -> cmd.Result:
-    """Apply `DestroyEntries`: remove the listed entries. The final operation, which sets `last`, also removes the
-    entries that were added since the listing, and then the stream or queue. Returns whether that is gone."""
+    """Apply `DestroyEntries`, one step of destroying a stream or queue. Returns whether that is gone.
+
+    The sender has listed the entries, and each step removes some of them. Only the final step sets `op.last`, to the
+    highest number at the time of the listing. It also removes the newer entries, and then the stream or queue itself.
+    """
     queues = keys.coordination.queues
     queues.check_kind(op.prefix, op.jobs)
     _remove_entries(keys, op.prefix, op.numbers)
     if op.last is None:
-        return False
+        return False  # more operations will follow
     series = queues.series.get(op.prefix)
     if series is None:
-        return True
+        return True  # it is gone already
+
     newer_count = series.last - op.last  # negative if the series has been destroyed and created again
     if not 0 <= newer_count <= PER_ENTRY_MAX:
-        return False
+        return False  # the sender must list the entries again
     _remove_entries(keys, op.prefix, [*range(op.last + 1, series.last + 1)])
     if op.jobs and queues.indexes[op.prefix].total:  # a program has stored entries under unusual numbers
         remaining = sorted(job.number for job in queues.jobs.values() if job.prefix == op.prefix)

@@ -419,14 +419,17 @@ class QueueTable:
         self._dirty.add(f"series:{prefix}")
 
     def adopt(self, key: str, position: int, keys: Container[Hashable]) -> None:
-        """Add a new key to the series that it belongs to, if any. This handles keys that were imported, or stored
-        directly by a program. `keys` are all keys of the dict."""
-        prefix = key[:-DIGITS]
+        """If a new key is named like an entry of an existing queue or stream (a *series*), make it one. This handles
+        keys that were imported, or stored directly by a program. `keys` are all keys of the dict.
+
+        The details depend on the feature level, so that all releases in a cluster reach the same state.
+        """
+        prefix = key[:-DIGITS]  # an entry's key is the prefix and a number
         series = self.series.get(prefix)
         number = number_in(prefix, key)
         if series is None or number is None:
             return
-        if number > series.last:
+        if number > series.last:  # it is the newest entry; the numbers that it skips are a gap
             needs_gaps = not (series.jobs and self.has_level_4)  # only the readers of a stream use them
             extended = series.reach(number) if needs_gaps else series._replace(last=number)
             self.note(prefix, extended.with_few_gaps() if self.has_level_5 else extended)
@@ -592,28 +595,28 @@ class QueueTable:
         """Remove the job whose key is or was at `position`. Called when that key is removed. `finished` means that the
         job's own worker removes it."""
         job = self.jobs.pop(position)
-        if job.unique or job.error or self.on_resize:
+        if job.unique or job.error or self.on_resize:  # subtract its size from the totals that include it
             self._count_bytes(job, -job.text_bytes, -JOB_BYTES)
         index = self.indexes[job.prefix]
-        if job.request:
+        if job.request:  # a worker has the job
             if not finished:
                 self.note_loss(job.request, REMOVED)
             self._take_from_worker(position, job)
-        elif job.due:
+        elif job.due:  # the job is delayed, so cancel its timer
             self._clock.jobs.set(position, None)
         index.remove(job)
-        if not finished:
+        if not finished:  # it may still be in the heap of free jobs
             self._prune_free_heap(job.prefix)
         self.dirty_jobs.add(position)
 
     def orphan(self, positions: Iterable[int]) -> list[int]:
-        """Like `forget` for many removed keys, but leave the rows of the jobs that no worker has. Returns the positions
-        of these rows."""
+        """Forget the jobs of many removed keys, like `forget`, but leave the database rows of those that no worker has.
+        Deleting them all at once would take too long. Returns their positions, so that later log entries can do it."""
         orphaned = []
         prefixes = set()
         for position in filter(self.jobs.__contains__, positions):
             job = self.jobs[position]
-            if job.request:
+            if job.request:  # a worker has the job, and must learn that it is gone
                 self.forget(position)
                 continue
             del self.jobs[position]
@@ -621,7 +624,7 @@ class QueueTable:
                 self._count_bytes(job, -job.text_bytes, -JOB_BYTES)
             self.indexes[job.prefix].remove(job)
             prefixes.add(job.prefix)
-            if self._needs_row(job, position):
+            if self._needs_row(job, position):  # a job in its default state has no row
                 orphaned.append(position)
         self._clock.jobs.remove_all(with_keep_alive(orphaned))
         for prefix in prefixes:
@@ -847,6 +850,8 @@ class QueueTable:
         self.indexes = {prefix: JobIndex() for prefix, each in self.series.items() if each.jobs}
         self._load_jobs_without_rows(items)
         self.jobs.update((position, decode_job(data)) for position, data in job_rows)
+
+        # Rebuild the indexes and timers. Each job is running, delayed, failed or free.
         for position, job in self.jobs.items():
             index = self.indexes[job.prefix]
             index.add(job)
@@ -863,6 +868,8 @@ class QueueTable:
                 self._free_heaps.setdefault(job.prefix, []).append(_rank(job, position))
         for heap in self._free_heaps.values():
             heapq.heapify(heap)
+
+        # Put the waiting requests back in line, in their original order.
         waiting_requests = {request: msgspec.msgpack.decode(data, type=Waiting) for request, data in waiting_rows}
         for request, record in sorted(waiting_requests.items(), key=lambda pair: pair[1].turn):
             self.waiting[request] = record

@@ -312,14 +312,15 @@ class StateMachine(KeyMap):
         Nothing is hidden if too much is due for one `Tick`, because readers must then wait for later entries anyway, or
         if the `Tick` will also evict keys. If another change is applied before it, readers see these keys again.
         """
+        # `hidden_by` is the time of the `Tick` for which keys are hidden now, or 0 if none are.
         if milliseconds <= self.hidden_by or self.coordination.draining:
-            return self.hidden_by > 0
+            return self.hidden_by > 0  # these keys are hidden already, or the `Tick` will also evict keys
         if self.readable is not self.items and type(self.readable) is not Hiding:
             return False  # readers don't use the map directly at the moment (see `StandIn`)
         if self._too_many_due == (self.applied_index, milliseconds):
-            return False  # the last call has found that already
+            return False  # an earlier call has found that too much is due
         cleanup = self.coordination.due(milliseconds)
-        if not cleanup.is_last:
+        if not cleanup.is_last:  # one `Tick` can't remove all of it
             self._too_many_due = (self.applied_index, milliseconds)
             return False
         if cleanup.keys:
@@ -346,7 +347,8 @@ class StateMachine(KeyMap):
             self.readable = self.items
 
     def _raise_level(self, level: int, identity: str) -> None:
-        """Apply `RaiseLevel`. Raises `StorageError` if this release doesn't support the level."""
+        """Apply `RaiseLevel`: move the cluster to a higher feature level, and store that level and the `identity`, if
+        any. Raises `StorageError` if this release doesn't support the level."""
         if level > LEVEL:
             raise StorageError(
                 f"the cluster has moved to feature level {level}, but this release of replidict supports only {LEVEL}, "
@@ -357,9 +359,10 @@ class StateMachine(KeyMap):
         if self.level < LABEL_LEVEL <= level and not self.items and not self.sessions:
             self._fully_labelled = True
             self._changes.system_rows["fully_labelled"] = msgspec.msgpack.encode(True)
+
         if level > self.level:
             self.level = level
-            if self.weights != weights_at(level):
+            if self.weights != weights_at(level):  # this level counts the size of keys differently
                 self.weights = weights_at(level)
                 self.item_bytes = self.weights.weigh(self.items.values())
             self.coordination.use_level(level)
@@ -669,17 +672,23 @@ class StateMachine(KeyMap):
         if not count:
             return 0
         self.revision += 1
-        if count > self._max_clear_events:  # watches get a single event, which also replaces the earlier ones
+
+        # Tell the watches. For too many keys, they get a single event, which also replaces the earlier ones.
+        if count > self._max_clear_events:
             self._earlier_events = []
             self._events = [KeyChange(0, b"", None, self.revision, None, "clear")]
         else:
             self._add_removal_events([*self.items.values()])
+
+        # Empty the map, and everything that refers to its keys.
         self._replace_items({})
         self.item_bytes = 0
         self.coordination.forget_all_keys()
         if self.quotas:
             for account in self.quotas.accounts.values():
                 account.clear()
+
+        # Have the store delete all keys. The changes to keys that it has not written yet no longer matter.
         self._changes.rows = []
         self._changes.deleted = []
         self._changes.cleared = True

@@ -208,8 +208,10 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
 
 
 def _write_mixed(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
-    """Apply writes of any kind for `transact`. All checks are made before the first change."""
+    """Apply a transaction's writes, which may be of any kind. Returns the revision, or the key of an increment that
+    fails. All checks are made before the first change."""
     queues = keys.coordination.queues
+    # Check the writes to queues and streams: the jobs to finish, and the entries to add.
     entry_writes = list[EntryWrite]()
     finished_positions = set[int]()
     for write in with_keep_alive(op.writes):
@@ -221,6 +223,8 @@ def _write_mixed(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
             entry_writes.append(write)
     if entry_writes:
         check_entries(keys, entry_writes)
+
+    # Work out the changes to ordinary keys, and check that their leases are still open.
     steps = planned(op, keys.items)
     if isinstance(steps, bytes):
         return steps  # the key of an increment that has failed
@@ -230,6 +234,7 @@ def _write_mixed(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
         if step.expiring is not None and step.expiring.lease is not None:
             keys.coordination.leases.check_open(step.expiring.lease)
 
+    # Nothing can fail any more. Make all changes in one revision, and show them to readers at once.
     keys.revision += 1
     for position in finished_positions:
         queues.forget(position, finished=True)

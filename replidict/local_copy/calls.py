@@ -51,9 +51,10 @@ def is_current(copy: DictCopy) -> bool:
         return False
     expiry_clock = copy.machine.coordination.clock
     if expiry_clock.deadlines and expiry_clock.is_due(copy.cluster_clock.now()):
-        return False
+        return False  # something has expired, and has not been removed yet
     consensus = copy.consensus
     commit_index = consensus.state.commit_index
+    # Only a leader with a valid read lease knows that no other node has committed anything.
     return consensus.clock() < consensus.read_index.lease_until and consensus.state.last_applied >= commit_index
 
 

@@ -75,32 +75,37 @@ class Congestion:
         behind while it makes writes faster than the cluster confirms them."""
         self.round_trip = 0.0
         """The latency of the command that opened the session, or of a later one that was faster."""
-        self._base_latency = inf
+        self._base_latency = inf  # of the last small batch, or of a later one that was faster
         self._lowest_latency = inf
-        self._latencies = deque([0.0] * SAMPLES, SAMPLES)
-        self._expected_latency = 0.0
-        self._full_batch_sent_at = -inf
+        self._latencies = deque([0.0] * SAMPLES, SAMPLES)  # of the most recent batches
+        self._expected_latency = 0.0  # their median
+        self._full_batch_sent_at = -inf  # when the last confirmed batch that left writes in the queue was sent
         self._behind_since = -inf
-        self._dropped_at = -inf
+        self._dropped_at = -inf  # when a write was last dropped for having too little time left
 
     def measure(
         self, size: int, write_count: int, sent_at: float, now: float, queued_since: float, timeout: float
     ) -> None:
         """Learn from a batch that has just been confirmed: adjust the size limit, and decide whether the process is
-        behind. `queued_since` is when the oldest queued write was made, and `timeout` is how long the queued writes may
-        take."""
-        latency = max(now - sent_at, 1e-6)
+        *behind*, which means that it makes writes faster than the cluster confirms them.
+
+        `queued_since` is when the oldest queued write was made, and `timeout` is how long the queued writes may take.
+        """
+        latency = max(now - sent_at, 1e-6)  # never 0, because `_resize` divides by it
+        # The base latency is that of a batch that could hardly be smaller, or of any batch that was faster.
         if latency < self._base_latency or size <= SMALL_BYTES or write_count == 1:
             self._base_latency = latency
         self._lowest_latency = min(self._lowest_latency, latency)
         self.round_trip = min(self.round_trip, latency)
         self._resize(size, latency, self._target_latency(timeout))
         self._latencies.append(latency)
+
         if queued_since <= sent_at:  # a write was already queued when this batch was sent, and didn't fit into it
             self._full_batch_sent_at = sent_at
-            if now >= self.behind_until:
+            if now >= self.behind_until:  # the process has only just fallen behind
                 self._behind_since = now
-            self._expected_latency = sorted(self._latencies)[SAMPLES // 2]
+            self._expected_latency = sorted(self._latencies)[SAMPLES // 2]  # the median
+            # It counts as behind for long enough that the next batch should be confirmed by then.
             self.behind_until = now + 2 * self._expected_latency + LONGEST_TARGET
         else:
             self.behind_until = -inf
@@ -113,14 +118,16 @@ class Congestion:
         return max(target, self._lowest_latency + QUEUEING)
 
     def _resize(self, size: int, latency: float, target: float) -> None:
-        """Adjust `batch_bytes` after a batch of `size` bytes has taken `latency` seconds."""
+        """Adjust `batch_bytes`, the size limit of batches, so that a batch takes about `target` seconds. The last one
+        had `size` bytes, and took `latency` seconds."""
+        # The factor by which this batch could have been larger, or should have been smaller, to meet the target.
         growth = min(target / latency, 2)
         delay = latency - self.round_trip
         if delay < UNNOTICED:  # the batch took hardly longer than an empty command, so grow faster
             fast_growth = UNNOTICED / max(delay, UNNOTICED / FASTEST_GROWTH)
             growth = max(growth, fast_growth)
         estimate = min(int(size * growth) + STEP_BYTES, self._most_bytes)  # the size that should meet the target
-        if latency > target:
+        if latency > target:  # the batch was too slow, so the limit may only shrink
             self.batch_bytes = min(self.batch_bytes, estimate)
             return
         # One increase may be too small for another write to fit, so the next batch would have the same size. Therefore
@@ -134,19 +141,24 @@ class Congestion:
         self.behind_until = -inf
 
     def drops(self, queued_at: float, timeout: float, last_deadline: float, now: float) -> bool:
-        """Decide whether a write that was queued at `queued_at` has too little time left to be sent. `last_deadline` is
-        when the newest queued write times out."""
+        """Decide whether to drop a write that was queued at `queued_at`, because it would probably time out before it
+        is confirmed. If so, note the time. `last_deadline` is when the newest queued write times out."""
         if now >= self.behind_until or queued_at > self._full_batch_sent_at:
             return False  # the process is not behind, or this write has not had to wait for a whole batch
-        # A write needs twice the expected latency, plus a safety margin that is a share of its timeout.
+
+        # A write needs twice the expected latency, plus a margin that is a share of its timeout. The share is chosen to
+        # outlast a stall of `STALL` seconds, but stays between `SPARE` and `MOST_SPARE`. The margin is smaller if the
+        # process has only just fallen behind.
         spare_share = MOST_SPARE if MOST_SPARE * timeout <= STALL else max(STALL / timeout, SPARE)
         spare_time = spare_share * min(timeout, now - self._behind_since)
         time_needed = 2 * self._expected_latency + spare_time
+
         # In a single burst, no later write could take this one's place. So send it unless it would time out anyway.
         newest_is_late_too = last_deadline < now + time_needed + QUEUEING
         has_dropped = self._dropped_at >= self._behind_since
         if newest_is_late_too and not has_dropped:
             time_needed = BARELY * self._expected_latency
+
         is_late = queued_at + timeout < now + time_needed
         if is_late:
             self._dropped_at = now

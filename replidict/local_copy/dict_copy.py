@@ -298,13 +298,14 @@ class DictCopy(ABC):
         """
         if not self.is_readable:
             if in_node_thread():
-                self.check_readable_in_node_thread()
+                self.check_readable_in_node_thread()  # this thread can't wait, so it reads or fails at once
                 return
             seconds = self.timeout if seconds is None else seconds
             became_readable = WaitLock()  # used as an event: the node's thread releases it
             became_readable.acquire()
             with self.awaiting_copy(became_readable.release):
                 is_readable = self.wait(became_readable, True, seconds)
+                # After the timeout, a copy that only lacks a leader's confirmation may be shown without it.
                 if not is_readable and self.request_fallback():
                     is_readable = self.wait(became_readable, True, FALLBACK_TIME)
                 if not is_readable:

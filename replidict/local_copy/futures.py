@@ -229,12 +229,14 @@ class Futures:
         return future
 
     def _await_room(self, offset: int) -> None:
-        """Wait until enough of the writes before this offset are answered or have timed out. This limits the memory
-        that unanswered writes take. Node threads, helper threads and event loops never wait."""
+        """Block the caller while the unanswered writes take too much memory (`BACKLOG_BYTES`). A write's `offset` is
+        the total size of all writes submitted up to it. Node threads, helper threads and event loops never wait."""
         get_running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
         in_event_loop = get_running_loop is not None and get_running_loop() is not None
         if in_node_thread() or in_own_thread() or in_event_loop:
             return
+
+        # Make `CHECK_BYTES` more room than is needed now, so that the next few writes need no check.
         futures = self._pending.copy()
         must_be_answered_up_to = offset + CHECK_BYTES - BACKLOG_BYTES
         excess_count = bisect_right(futures, must_be_answered_up_to, key=attrgetter("offset"))
@@ -245,13 +247,16 @@ class Futures:
         self._room_until = max(self._room_until, offset + CHECK_BYTES)
 
     def await_answers(self) -> None:
-        """Wait until all submitted writes are answered or have timed out. Called when the dict is being closed."""
+        """Wait until all submitted writes are answered or have timed out, and log a warning if any of them fail. Called
+        when the dict is being closed."""
         futures = [future for future in self._pending.copy() if not future.is_resolved]
         if futures and is_interrupted():
+            # After Ctrl-C or a cancellation, don't hang during an outage: allow time for one election, and then wait
+            # only while there is a leader.
             at_least_until = clock() + ELECTION_TIME
             for future in futures:
                 future.await_while_leader_known(at_least_until)
-        failures = [future.exception() for future in futures]
+        failures = [future.exception() for future in futures]  # this waits for each write
         failures = [failure for failure in failures if failure is not None]
         if failures:
             logger.warning(

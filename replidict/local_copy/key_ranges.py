@@ -191,12 +191,14 @@ def items_under(machine: StateMachine, prefix: str) -> Mapping[Hashable, Item]:
     """Return the items whose keys begin with `prefix`, in insertion order and without the prefix."""
 
     def read(index: KeyIndex, view: FrozenView) -> Mapping[Hashable, Item] | None:
+        """Return the items as they are in the frozen `view`, or None to ask for another attempt."""
         items = machine.items
         if view.is_of(items) and (ends := index.ends(prefix, items)) is not None:
-            # `ends` has the current first and last key. They may not be the view's if one of its keys has changed.
+            # The prefix has many keys, so return a mapping that lists them only on demand. It needs `ends`, the first
+            # and last key. Those are from the live map, so try again if one of the view's keys has changed.
             ends_may_differ = any(key in view for key in _changed_under(view, prefix))
             return None if ends_may_differ else FrozenPart(view, prefix, ends)
-        keys = _page(index, view, prefix, after=None, limit=None)
+        keys = _page(index, view, prefix, after=None, limit=None)  # otherwise, list all keys now
         return None if keys is None else _existing_items(prefix, keys, view.find)
 
     return _with_view(machine, prefix, read)
@@ -299,11 +301,13 @@ def _with_view(
     for _ in range(TRIES):
         index = _get_or_build_index(machine)
         view = machine.frozen_view(hide=hide, if_small=True)
-        if view is not None and index is not None and index is machine.key_index:
+        if view is not None and index is not None and index is machine.key_index:  # it has not been replaced
             result = read(index, view)
             if result is not None:
                 return result
-    settled = machine.settled
+
+    # The keys keep changing, or the index is busy. So read from a private copy, which nothing can disturb.
+    settled_revision = machine.settled  # read it first, so that the copy includes at least this revision
     pairs = machine.copy().items()
     copied_items: dict[Hashable, Item]
     if prefix:
@@ -312,7 +316,7 @@ def _with_view(
         copied_items = {canonical_key_of(key): item for key, item in pairs}
     index = KeyIndex()
     index.fill(copied_items)
-    result = read(index, FrozenView(copied_items, plain=False, revision=settled))
+    result = read(index, FrozenView(copied_items, plain=False, revision=settled_revision))
     assert result is not None
     return result
 

@@ -258,6 +258,7 @@ class HeldLeases:
         lease.lost.set()
         if self._shared.get(lease.ttl) is lease:
             self._shared.pop(lease.ttl, None)
+        # Pop the callbacks one by one, so that each is called once, even if other threads add or remove some.
         while True:
             try:
                 _, on_lost = lease.users.popitem()
@@ -303,10 +304,10 @@ class HeldLeases:
         reason = _loss_reason(lease, why)
         is_programs_lease = OWNER in lease.users
         clone_may_use_it = self._is_left_to_twins(lease)
-        if lease.id in self._held:
+        if lease.id in self._held:  # it is not marked as lost yet
             lease.expired = True
-            lease.was_paused = reason is not why
-            if lease.was_paused and lease.users:
+            lease.was_paused = reason is not why  # `_loss_reason` has blamed a pause instead
+            if lease.was_paused and lease.users:  # later errors mention this loss (see `recent_loss`)
                 self._lost_to_pause = self._consensus.clock(), reason
         if self._mark_lost(lease, reason):
             if revoke and not clone_may_use_it:
@@ -392,9 +393,10 @@ class HeldLeases:
         lease.on_acknowledged()
 
     def step(self) -> None:
-        """Revoke leases that were not renewed in time, and renew those in use."""
+        """Revoke leases that were not renewed in time, and renew those in use. Sets `due` to when this must run
+        again."""
         now = self._consensus.clock()
-        if self.changed:
+        if self.changed:  # a lease has gained a user, and may need renewing before `due`
             self.changed = False  # reset it first: later changes set it again
             renewal_times = [lease.renewal for lease in list(self._held.values()) if lease.granted and lease.users]
             self.due = min([self.due, *renewal_times])
@@ -402,13 +404,16 @@ class HeldLeases:
             return
         self.due = inf
         self.end_overdue()
+
+        # When the first lease in use is due, renew all of them with one write. `until` is when a lease runs out.
         granted_leases = [lease for lease in list(self._held.values()) if lease.granted]
         leases_in_use = [lease for lease in with_keep_alive(granted_leases) if lease.users and now < lease.until]
         next_renewal = min((lease.renewal for lease in leases_in_use), default=inf)
         if next_renewal <= now and not self._renewing:
             self._renew(leases_in_use, now)
-        if self._renewing:
+        if self._renewing:  # a renewal is in flight, so the next thing to check is whether its answer is overdue
             next_renewal = self._renew_if_overdue(leases_in_use, next_renewal, now)
+        # Run again for the next renewal, or when the first lease runs out.
         self.due = min([next_renewal, *(lease.until for lease in granted_leases if now < lease.until)])
 
     def _renew_if_overdue(self, leases: list[HeldLease], renewal_due: float, now: float) -> float:

@@ -143,9 +143,9 @@ class LockRequest:
         self.number = number
         self.woken = woken
         self.answer = ASKED  # the cluster's answer; set by the node's thread only
-        self.over = False
-        self.token = 0
-        self.why = ""
+        self.over = False  # whether this process has released, withdrawn or forgotten the request
+        self.token = 0  # the fencing token, once the lock is granted
+        self.why = ""  # why the lock was lost, if it was
         self.error: ReplidictError | None = None
         """The error that ended the request, or None if the request may be retried."""
         self.on_lost: list[Callable[[], object]] = []
@@ -209,9 +209,11 @@ def standing_in(machine: StateMachine, request: int, lock_name: str | None) -> S
 
 
 def holders_in(machine: StateMachine, name: str | None) -> list[Holder]:
-    """Return the holders of the lock `name`, or of all locks, sorted by the name of the lock and by token. Any thread
-    may call this."""
+    """Return (lock name, holder's ticket, number of waiters) for each holder of the lock `name`, or of all locks. The
+    list is sorted by the name of the lock and by token. Any thread may call this."""
     locks = machine.coordination.locks.by_name
+    # Copy the holders without locking. A lock in the table always has a holder, except during a change, so try again if
+    # one has none.
     for _ in range(PAUSES):
         named_locks = [(lock_name, locks.get(lock_name)) for lock_name in (sorted(locks) if name is None else [name])]
         locks_with_tickets = [
@@ -324,7 +326,7 @@ class LockRequests:
         request.over = True
 
         def answered() -> None:
-            if isinstance(write.error, REPEATED):
+            if isinstance(write.error, REPEATED):  # the release may not have been applied, so retry it
                 self._leases.submit_until_applied(write.operation, done)
             else:
                 done()
@@ -440,17 +442,19 @@ class LockRequests:
         try:
             result = result_of(write)
         except ReplidictError as error:
-            if request.lease.refusal is not None:
+            # The request has failed. If `request.error` stays None, the caller may try again.
+            if request.lease.refusal is not None:  # the real cause is that its lease was not granted
                 request.error = request.lease.refusal
             elif isinstance(error, LeaseLost):
                 self._leases.expire(request.lease, "according to the log, it has ended")
             elif isinstance(error, OutcomeUnknown) and not isinstance(error, StorageError):
-                self.withdraw(request)  # it may have been granted; the caller may try again
+                self.withdraw(request)  # it may have been granted
             else:
                 request.error = error
             self.forget(request)
             request.woken()
             return
+
         if type(write.operation) is cmd.Acquire:  # a request for a lock also renews its lease
             self._leases.acknowledged(request.lease, write.taken_at)
         if result is False:

@@ -191,18 +191,21 @@ class CopyThread(OwnThread):
             self.turns += 1
             # Set this before checking for work, so that work that is queued after the check wakes this thread.
             waker.sleeping = True
-            pause_for_fork()
+            pause_for_fork()  # waits if another thread is about to fork
+            # Sleep until the copy's next timer, or until the interpreter's switch interval is to be restored.
             due = copy.idle_until()
             poll(max(min(min(due, gil.restore_at) - clock(), LONGEST_PAUSE), 0.0))  # also handles incoming messages
-            if self._abandoned:
+            if self._abandoned:  # this is a forked child, which must not run the parent's node
                 break
             waker.sleeping = False
+
             if waker.woken or copy.is_due(due):
                 if gil.is_busy:  # other threads hog the GIL, so report new calls before this step has to wait for it
                     self._note_calls()
                 copy.step()
             if waker.woken:
                 waker.drain()
+
             now = clock()
             if gil.is_busy or now >= gil.due:
                 self._note_calls()  # first, so that calls from before the program got busy don't count

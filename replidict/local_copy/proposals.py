@@ -629,7 +629,8 @@ class Proposals:
         return True
 
     def _expire_detached(self) -> None:
-        """Abandon the writes that were passed to `detach` or `expire`, if their deadline has passed."""
+        """Abandon the writes that have timed out while no caller was waiting for them. `detach` and `expire` put such
+        writes into the heap `_detached`, by deadline."""
         now = self._consensus.clock()
         while self._detached:
             first = heappop(self._detached)  # pop instead of peeking: another thread may push an earlier deadline
@@ -638,7 +639,8 @@ class Proposals:
             if first.deadline > now:
                 heappush(self._detached, first)
                 return
-            # Unlike `give_up`, this leaves `doubt` alone: either `detach` has set it, or the write changes nothing.
+            # `give_up` would also make linearizable reads wait for this write (see `doubt`). That is not needed here:
+            # either `detach` has done it already, or the write changes nothing.
             self._abandon(first.write)
 
     # -- making and sending a batch -----------------------------------------------------------------------------------
@@ -882,16 +884,19 @@ class Proposals:
         if batch.writes:
             self._statistics.count(len(batch.writes), batch.writes[0].since)
         self.has_written = True
+        # The nodes keep these results until the next batch acknowledges them. If any of them contains a value, it is
+        # worth closing the session at the end, to free that memory (see `close_session`).
         self._unacknowledged += results
         if not self._had_values:
             self._had_values = not _VALUE_TYPES.isdisjoint(map(type, results))
+
         # There are more results than writes if `_send` has emptied the batch, but the original was applied.
         for write, result in zip(batch.writes, results, strict=False):
             write.result = result
             write.answered = True
             write.done()
         if self._queue:
-            self._note_backlog(batch)
+            self._note_backlog(batch)  # for congestion control
 
     def _on_batch_refused(self, batch: _Batch, refusal: Refusal) -> None:
         """Handle a batch for which the state machine has no results: send it again, or fail its writes."""

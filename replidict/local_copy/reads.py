@@ -193,21 +193,25 @@ class Reads:
         return lowest_index <= visible_index
 
     def release(self) -> None:
-        """Answer the reads whose read index this copy has reached. Those that need a `Tick` (the log entry that removes
-        expired keys) to be applied first keep waiting."""
+        """Answer the reads whose read index this copy has reached, except those that must wait for expired keys to be
+        removed.
+
+        A log entry called `Tick` removes such keys. If it is the next entry, its keys may be hidden from readers in
+        advance. For most reads, it then counts as applied.
+        """
         still_waiting = []  # pushed back only after the loop, which would otherwise pop them again
         while self.ready:
             index, number, reads = heapq.heappop(self.confirmed)
             last_applied = self._consensus.state.last_applied
             if index > last_applied:  # the entry at `index` is a `Tick` whose keys are only hidden so far
-                later = [read for read in reads if read.applied]
+                later = [read for read in reads if read.applied]  # these asked to wait until the keys are removed
                 reads = [read for read in reads if not read.applied]
                 if later:
                     still_waiting.append((index, number, later))
             elif self._coordination.has_overdue:  # the last `Tick` has left expired keys to the next one
                 reads, later = self._without_overdue(reads)
                 if later:
-                    still_waiting.append((last_applied + 1, number, later))
+                    still_waiting.append((last_applied + 1, number, later))  # check again after the next entry
             for read in reads:
                 read.answer()
         for group in still_waiting:

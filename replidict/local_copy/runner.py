@@ -64,6 +64,7 @@ class StopCallbacks:
             self._run(self._failure)
 
     def _run(self, failure: ReplidictError) -> None:
+        """Call each `on_stop` callback once, with the error that stopped the node, and log what it raises."""
         while True:
             try:
                 callback = self._callbacks.popleft()
@@ -121,17 +122,17 @@ class ThreadRunner:
 
     def _start(self) -> None:
         """Start the threads, unless they were started before. If that fails, the dict is closed."""
-        before_threads(self._name)
+        before_threads(self._name)  # raises an error if threads would not work here, as under some uWSGI setups
         if not self._start_permit.pop("threads", False):
             return  # another call has started them, or the dict is closed
         try:
-            at_end_of_child(_close_all)
+            at_end_of_child(_close_all)  # a `multiprocessing` child does not run `atexit` handlers
             self._log_writer.start()
             for thread in (self._thread, self._watcher, *self._helpers):
                 thread.start()
         except BaseException:
             if not self._thread.begun:
-                self._thread.end_unstarted()
+                self._thread.end_unstarted()  # do the cleanup that the thread would have done
             self.close()
             raise
         if self._closing:  # another thread has called `close` meanwhile, and may have missed these threads
@@ -184,15 +185,19 @@ class ThreadRunner:
         if self._start_permit.pop("threads", False):  # the threads were never started, and now never will be
             self._thread.end_unstarted()
         elif can_wait and farewell:
+            # While the copy still runs: finish the submitted writes, revoke the leases, and pass on this node's duties
+            # in the cluster. Without a leader, waiting for the revocation would be pointless.
             self.futures.await_answers()
             self._revoke(REVOKE_TIMEOUT if self.copy.has_leader else 0.0)
             self._hand_over()
+
+        # Stop the node's thread, and wait for it if possible.
         if not can_wait:
             self._close_later()
         self._thread.stop()
         has_stopped = can_wait and self._await_stop()
         self._after_stop(has_stopped)
-        if has_stopped:
+        if has_stopped:  # the helper threads are needed until then
             self._watcher.join()
             self.futures.join()
             self._log_writer.finish()

@@ -144,15 +144,18 @@ class Statistics:
         return self._intervals[-1]
 
     def recent(self) -> Recent:
-        """Return the statistics for the last few minutes. Thread-safe."""
+        """Return the number and latency of the writes in each interval of the last few minutes, and the latest
+        elections. Thread-safe."""
         now = self._clock()
-        current_number = int(now / INTERVAL)
+        current_number = int(now / INTERVAL)  # time is divided into numbered intervals
         counted = []
         for interval in self._intervals.copy():
             histogram = interval.histogram.copy()
-            if current_number - interval.number < INTERVALS:
+            if current_number - interval.number < INTERVALS:  # older intervals are not reported
                 p50 = _percentile(histogram, 0.5)
                 p99 = _percentile(histogram, 0.99)
+                # The fields are: how many intervals ago, the number of writes (by how much the revision has grown), and
+                # the percentiles of their latency.
                 counted.append(
                     Counted(max(current_number - interval.number, 0), interval.after - interval.before, p50, p99)
                 )

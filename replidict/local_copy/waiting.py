@@ -176,11 +176,12 @@ class Waiter(ABC):
         copy = self.copy
         if not copy.is_readable:
             if in_node_thread():
-                copy.check_readable_in_node_thread()
+                copy.check_readable_in_node_thread()  # this thread can't wait, so it reads or fails at once
                 return
             readable = Pending(self)
             with copy.awaiting_copy(readable.finish):
                 is_readable = yield from readable.wait(seconds)
+                # After the timeout, a copy that only lacks a leader's confirmation may be shown without it.
                 if not is_readable and seconds < inf and copy.request_fallback():
                     is_readable = yield from readable.wait(FALLBACK_TIME)
                 if not is_readable:

@@ -151,17 +151,19 @@ class Waiters:
     def find(self, changes: Sequence[KeyChange], batch_number: int) -> None:
         """Move the waiters that these changes affect from the index to the list of those to wake. The changes are in
         the batch with the number `batch_number`, which readers can already see."""
-        if self._of_all:
+        if self._of_all:  # the watchers of all keys, which are indexed under None
             self._select(self._of_all.pop(None), batch_number)
+        # A mass deletion may have millions of changes. To stop early, count the watched keys and prefixes that it can't
+        # affect: once only those are left in the index, the search is over.
         unaffected_count = self._count_unaffected(changes) if type(changes) is Removal else 0
         for change in with_keep_alive(changes):
             if len(self._of_key) + len(self._of_prefix) == unaffected_count:
                 return  # all waiters that can be affected have been found
-            key = place_of(change)
+            key = place_of(change)  # the canonical key
             if self._of_key and key in self._of_key:
                 self._select(self._of_key.pop(key), batch_number)
             if self._of_prefix and type(key) is str:
-                for length in self._lengths:
+                for length in self._lengths:  # the lengths of the watched prefixes
                     if key[:length] in self._of_prefix:
                         self._select(self._of_prefix.pop(key[:length]), batch_number)
 
@@ -399,7 +401,9 @@ class History:
         if revision == self.newest:
             return
         for changes in self._machine.take_events():
-            if changes and changes[0].kind == "clear":  # it stands for more removals than could be listed
+            # A "clear" event stands for more removals than could be listed. That is a gap in the history, so drop
+            # everything before it, and let all watchers find out.
+            if changes and changes[0].kind == "clear":
                 self._drop_all(changes[0].revision)
                 self._announce_loss()
                 changes = changes[1:]
@@ -409,7 +413,8 @@ class History:
         self.announced = revision
 
     def keep(self, changes: Sequence[KeyChange]) -> None:
-        """Add changes as one or more batches, and find the affected watchers."""
+        """Add changes to the history as one or more batches, and drop old batches to stay within its limits. The
+        watchers that the changes affect are woken at the end of the node's step."""
         count = len(changes)
         size = BATCH_BYTES + CHANGE_BYTES * count
         # The new value is not counted: it needs no extra memory, because the dict contains it, too. When a later change
@@ -434,6 +439,8 @@ class History:
                 self._make_room(DROP_AT_ONCE + (0 if type(changes) is Removal else 2 * count), size)
             self._batches[batch_number] = _KeptBatch(changes, size)
             self.end += 1
+
+        # Update the index of waiting watchers, and pick those that must be woken for these changes.
         if self.waiters.opened:
             self.waiters.settle()
             self.waiters.find(changes, batch_number)
@@ -605,19 +612,23 @@ class Cursor:
 
     def _find_next(self, after: int, batch_number: int, offset: int) -> Found | None:
         """Find the first relevant changes after the revision `after`, starting at an offset in a batch. If there are
-        none, arm the cursor, so that the next such change wakes it, and return None."""
+        none, *arm* the cursor (register it to be woken by the next such change), and return None. Raises `HistoryLost`
+        if changes were dropped."""
         history = self.history
         while True:
             end = history.end
             while batch_number < end:
                 batch = history.batch(batch_number)
-                if not batch and after < history.oldest:
+                if not batch and after < history.oldest:  # the batch was dropped, perhaps with unread changes
                     raise self._lost()
                 if offset < len(batch) and (found := self._find_in(batch, batch_number, offset, after)) is not None:
                     return found
                 batch_number += 1
                 offset = 0
-            if self.first is not None:  # it was woken for changes that it has already read
+
+            # Nothing was found. If `first` is set, the cursor was woken for changes that it has already searched. That
+            # used up its registration, so it must register again.
+            if self.first is not None:
                 self._armed = False
                 self.first = None
             if self._armed:
@@ -628,12 +639,14 @@ class Cursor:
     def _find_in(self, batch: Sequence[KeyChange], batch_number: int, from_offset: int, after: int) -> Found | None:
         """Search one batch, starting at `from_offset`, for the first revision after `after` that has relevant changes.
         Return all relevant changes of that revision, or None."""
-        covers = self.interest.covers
+        covers = self.interest.covers  # whether the watcher wants a key; `place_of` returns the key of a change
+        # `offsets` says where in the batch to look, in ascending order. In a large batch, an index may narrow it.
         offsets = range(len(batch)) if len(batch) <= FEW_CHANGES else self._offsets_in(batch, batch_number)
         for position in range(bisect_left(offsets, from_offset), len(offsets)):
             start = offsets[position]
             revision = batch[start].revision
             if revision > after and covers(place_of(batch[start])):
+                # This is the first relevant change. The other changes of its revision follow it, up to `stop`.
                 stop = bisect_right(batch, revision, start, key=attrgetter("revision"))
                 candidates = map(batch.__getitem__, offsets[position : bisect_left(offsets, stop)])
                 changes = [change for change in candidates if covers(place_of(change))]
@@ -674,10 +687,12 @@ class Tap:
         self.revision = after
         """The changes up to this revision were taken, or are not wanted."""
         self.first: int | None = history.find(after) if after >= history.oldest else -1
+        """The number of the first batch that may have new relevant changes, None if there is none, or -1 if the
+        changes after `after` were dropped already."""
         self._history = history
         self._is_watch = is_watch
         history.waiters.opened[self] = None
-        history.copying += not is_watch  # so that `History.watchers` counts only watches
+        history.copying += not is_watch  # counts the taps that are not watches, which `History.watchers` leaves out
 
     @property
     def has_lost(self) -> bool:
@@ -693,14 +708,17 @@ class Tap:
         were dropped. In either case, the tap moves to the end of the history, and is woken by the next relevant
         change."""
         history = self._history
-        first_batch = self.first
+        first_batch = self.first  # the first batch with a relevant change, or None if there was no such change
         after = self.revision
         has_lost = self.has_lost
+
+        # Move to the end of the history, and register to be woken again.
         self.first = None
         self.revision = max(after, history.newest)
         history.waiters.arm(self)
+
         if first_batch is None:
-            return range(history.end, history.end)
+            return range(history.end, history.end)  # an empty range
         return None if has_lost else range(max(first_batch, history.find(after)), history.end)
 
     def close(self) -> None:

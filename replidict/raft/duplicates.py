@@ -72,12 +72,13 @@ class Duplicates:
         return "occupied", f"an earlier connection of {address} to the cluster is still open"
 
     def _note_refused(self, peer: Peer, process: Process, links: dict[str, Link]) -> None:
-        """Remember a refused process, so that the peers hear of it. Log it if its rival is known to be running."""
+        """Remember a process that was refused as `peer`, so that the other members hear of it. Log a warning if another
+        process of that member has answered since this one started: then this is a copy, not a restart."""
         if process not in peer.refused:
             peer.refused = [*peer.refused, process][-REFUSED_MAX:]
             self._links.changed = True
-        was_outlived = any(process.process_id in link.outlived for link in links.values())
-        if was_outlived:
+        other_is_running = any(process.process_id in link.outlived for link in links.values())
+        if other_is_running:
             self._state.warn(
                 f"processes of {peer.address}",
                 f"refused a second process of {peer.address}, because the first one is still running. Is it a copy of "
@@ -86,8 +87,12 @@ class Duplicates:
             )
 
     def tick(self) -> None:
-        """If anything about the connections has changed, check each connected process. Disconnect it if it has lost
-        against a rival (rule 4). Otherwise, if it has new rivals, ask it whether it is still alive (rule 2)."""
+        """If anything about the connections has changed, check each connected process for *rivals*: other processes
+        with the same node id, such as one on a copied directory.
+
+        If a running rival takes precedence, disconnect the process (rule 4). Otherwise, if it has new rivals, ask it
+        whether it is still alive (rule 2).
+        """
         if not self._links.changed:
             return
         for peer in list(self._state.peers.values()):

@@ -103,8 +103,9 @@ class Roster:
         return True
 
     def _add_entries(self, node_ids: Mapping[str, str]) -> None:
-        """Add the founders' ids that the roster lacks, and send the new roster to the peers. Disconnect a peer whose id
-        now differs from the one that this node knows for its name."""
+        """Add the missing ids to the roster, which maps each founding member's name to its node id, and send the new
+        roster to the peers. Disconnect a peer whose id now differs from the one that this node knows for its name, or
+        to which the roster can't be sent."""
         new_entries = {name: node_id for name, node_id in node_ids.items() if name not in self.node_ids}
         if not new_entries:
             return

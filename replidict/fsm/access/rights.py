@@ -114,6 +114,7 @@ def outermost(prefixes: Iterable[str]) -> tuple[str, ...]:
 
 
 def _described(touch: Touch) -> str:
+    """Describe an access for an error message, as the words that follow "the token may not"."""
     kind, name, writes = touch
     verb = "write" if writes else "read"
     match kind:

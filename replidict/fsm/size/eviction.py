@@ -87,22 +87,23 @@ class Evictor:
         prefix had a quota."""
         keys = self._keys
         old_account = keys.quotas.accounts.get(op.prefix) if keys.quotas else None
-        if op.max_bytes is None:
+        if op.max_bytes is None:  # remove the quota
             if old_account is None:
                 return False
             keys.coordination.draining.discard(op.prefix)
             self._replace_account(op.prefix, None)
-        elif old_account is not None and old_account.row.evict == op.evict:
+        elif old_account is not None and old_account.row.evict == op.evict:  # only the limit changes
             old_account.row.max_bytes = op.max_bytes
-        else:
+        else:  # the quota is new, or turns eviction on or off, so its keys must be counted afresh
             evicted_count = old_account.row.evicted if old_account else 0
             new_account = Account(op.prefix, QuotaRow(op.max_bytes, op.evict, evicted_count))
             keys.coordination.draining.discard(op.prefix)
             self._replace_account(op.prefix, new_account)
+
         if keys.quotas and (account := keys.quotas.account_of(op.prefix)):  # after a removal, the enclosing quota
             self._shrink(keys.quotas, account)
         if op.max_bytes is None:
-            # This comes last, so that a replay that stops just before the eviction still has the quota.
+            # Delete the quota's row last, so that a replay that stops just before the eviction still has the quota.
             keys.set_row(QUOTA_ROW + op.prefix, None)
         return old_account is not None
 

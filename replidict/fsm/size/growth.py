@@ -145,14 +145,15 @@ class Growth:
                 assert type(op) in ADD_NOTHING, f"the growth of {type(op).__name__} is unknown"
 
     def _transact(self, op: cmd.Transact) -> None:
+        """Record the changes of a transaction: first those to ordinary keys, and then its jobs and stream entries."""
         steps = planned(op, self._keys.items)
         if isinstance(steps, bytes):
             return  # an increment fails, so nothing is written
         for key, encoded, value, expiring, keep_expiry in with_keep_alive(steps):
             if value is None:
-                self._planned[key] = None
+                self._planned[key] = None  # the key is removed
             elif keep_expiry:
-                self._store(key, encoded, value, expires=None)
+                self._store(key, encoded, value, expires=None)  # the key keeps its ttl or lease
             else:
                 self._store(key, encoded, value, expiring is not None and _expires(expiring))
         self._add_entries(write for write in with_keep_alive(op.writes) if isinstance(write, EntryWrite))
@@ -175,7 +176,8 @@ class Growth:
                 self._planned[key] = cost._replace(key=self._weigh_key(key, encode_key(key)) + job_bytes)
 
     def _add_entry(self, op: cmd.Append | cmd.PutJob, most_removed: int | None) -> int:
-        """Record a new job or stream entry. Returns how many old entries `keep` removes."""
+        """Record the size of a new job or stream entry. If the stream then has more than `op.keep` entries, also record
+        the removal of the oldest ones, but of no more than `most_removed`, if given. Returns how many are removed."""
         is_job = isinstance(op, cmd.PutJob)
         self._queues.check_kind(op.prefix, is_job)
         unique = op.unique if isinstance(op, cmd.PutUniqueJob) else None
@@ -185,10 +187,14 @@ class Growth:
             if is_queued or (op.prefix, unique) in self._unique_names:
                 return 0  # a job with this name exists, so none is added
             self._unique_names.add((op.prefix, unique))
+
+        # Number the new entry after those that this operation has added already, and record its size.
         series = self._series.get(op.prefix) or self._queues.series.get(op.prefix) or Series.of([], is_job)
         number, key = next_entry(self._keys, op.prefix, series, self._planned)
         key_bytes = self._weigh_key(key, encode_key(key)) + JOB_BYTES * is_job + text_bytes(unique)
         self._planned[key] = _Cost(key_bytes, len(op.value), expires=False)
+
+        # Record the old entries that go. None marks a key as removed.
         keep = op.keep if isinstance(op, cmd.Append) else None
         self._series[op.prefix], old_numbers = series.with_last(number, keep, most_removed or number)
         self._planned.update((key_of(op.prefix, each), None) for each in with_keep_alive(old_numbers))

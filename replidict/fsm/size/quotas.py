@@ -107,7 +107,8 @@ class QuotaTable:
         self._weigh_key, self._expiry_bytes = weights_at(level)
         self._evicts_ids = level >= IDS_LEVEL
         self._changing: dict[Hashable, None] = {}  # the keys that `before_change` has subtracted
-        # The edges cut the sorted keys into ranges, each of which has one owner.
+        # To find a key's quota by bisection, the strings in `_edges` cut all possible keys into ranges. `_owners` has
+        # the account of each range, or None if no quota covers it.
         self._edges: list[str] = []
         self._owners: list[Account | None] = [None]
         for prefix in with_keep_alive(sorted(self.accounts)):

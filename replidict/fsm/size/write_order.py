@@ -63,11 +63,12 @@ class WriteOrder:
 
     def discard(self, item: Item) -> bool:
         """Remove an item. Returns whether it was in the set."""
+        # The items are stored in consecutive sorted lists, called runs. Find the item's run, and its index there.
         run_index = 0
         index = 0
         run = self._runs[0]
         if not run or run[0] is not item:  # the oldest item needs no search
-            rank = _rank(item)
+            rank = _rank(item)  # its sort key
             run_index = bisect_right(self._bounds, rank)
             run = self._runs[run_index]
             index = bisect_left(run, rank, key=_rank)
@@ -95,7 +96,11 @@ class WriteOrder:
 
 
 def _in_order(items: Collection[Item]) -> Iterator[list[Item]]:
-    """Sort items, and yield them as runs. Sorting a million in one call would hold the GIL for too long."""
+    """Sort items by revision and then by position, and yield them in lists of at most `RUN`.
+
+    Sorting a million in one call would hold the GIL for too long. So they are first grouped by ranges of revisions, and
+    each group is sorted by itself.
+    """
     groups: dict[int, list[Item]] = defaultdict(list)
     for item in with_keep_alive(items):
         groups[item.revision // RUN].append(item)

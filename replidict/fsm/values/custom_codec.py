@@ -114,8 +114,12 @@ class LabelledCodec:
         return self._label
 
     def _make_label(self) -> bytes:
-        """Return this codec's label, which has its bytes for the first of `PROBES` that gives a short and stable
-        sample."""
+        """Return the label that is stored in front of this codec's values, so that a reader can tell whether its own
+        codec understands them.
+
+        The label contains a *sample*: this codec's bytes for one of the test values in `PROBES`. It is the first sample
+        that is short, and the same each time.
+        """
         for probe_index, probe in enumerate(PROBES):
             try:
                 sample = self._codec.encode(probe)

@@ -315,15 +315,17 @@ class _Comparables:
         return _scalar(value, self._is_key)
 
     def container(self, code: int, parts: list[Any], /) -> bytes:
-        """Return the comparable bytes of a tuple, set, frozenset or dict, given those of its parts."""
+        """Return bytes that are the same for equal tuples, sets, frozensets or dicts. `code` is the container's
+        MessagePack extension code, and `parts` has such bytes for each of its parts."""
         if code == 3:  # a tuple
             return _array(parts)
-        if self._is_key and code != 5:  # only a frozenset is hashable
+        if self._is_key and code != 5:  # 5 is a frozenset, the only other container that is hashable
             raise NotEncoded("a key can't contain a set or dict")
         if code == 6:  # a dict, with alternating keys and values
             if 2 * len(set(parts[::2])) != len(parts):
                 raise NotEncoded("a dict holds a key twice, or one without a value")
             return self.mapping(parts)
+        # What is left is a set or a frozenset. Equal ones get the same bytes: a marker, and the sorted elements.
         if len(set(parts)) != len(parts):
             raise NotEncoded("a set holds an element twice")
         return b"\xc1s" + _array(sorted(parts))
@@ -351,7 +353,8 @@ def _has_zone(code: int, data: bytes) -> bool:
 
 
 def _scalar(value: Any, key: bool) -> bytes:
-    """Return the comparable bytes of a value that was decoded from an extension. `key` says whether it is in a key.
+    """Return bytes that are the same for equal values, for a value that was decoded from a MessagePack extension. `key`
+    says whether it is in a key.
 
     Types that MessagePack lacks begin with 0xC1, a byte that it never uses, and a letter that stands for the type.
     """
@@ -368,8 +371,8 @@ def _scalar(value: Any, key: bool) -> bytes:
     if kind is dt.datetime:
         if value.tzinfo is None:
             fields = [value.year, value.month, value.day, value.hour, value.minute, value.second, value.microsecond]
-            return b"\xc1n" + _pack(fields)
-        since_epoch = value - _EPOCH
+            return b"\xc1n" + _pack(fields)  # a naive datetime
+        since_epoch = value - _EPOCH  # aware datetimes are equal if they are the same instant
         return b"\xc1a" + _pack([since_epoch.days, since_epoch.seconds, since_epoch.microseconds])
     if kind is dt.date:
         return b"\xc1D" + _pack([value.year, value.month, value.day])
