@@ -258,6 +258,7 @@ class Security:
 
 
 def _token_from(function: Callable[[], str]) -> Token:
+    """Call the function that was given as `token=`, and parse its result. Raises `SecurityError` if the call fails."""
     try:
         text = function()
     except SecurityError:
@@ -333,14 +334,17 @@ def security_for(
     if tls is not None:
         return Security("tls", tls=tls, host=endpoints[0][1])
     if secret is not None:
+        # A secret from a file may have a byte order mark, or be in UTF-16. Use its plain form, but also keep the form
+        # in which it was saved, because earlier releases know only that.
         first_secret, *others = secrets_of(secret)
-        typed_secret = _typed_secret(first_secret)
+        plain_secret = _typed_secret(first_secret)
         return Security(
             "secret",
-            secret=typed_secret,
-            saved_secret=b"" if first_secret == typed_secret else first_secret,
+            secret=plain_secret,
+            saved_secret=b"" if first_secret == plain_secret else first_secret,
             other_secrets=tuple(dict.fromkeys([*others, *map(_typed_secret, others)])),
         )
+    # Without credentials, only loopback addresses are allowed, unless `insecure` is set.
     exposed = next((endpoint for endpoint, host in endpoints if not is_loopback(host)), None)
     if exposed is None:
         return Security("plain", loopback_only=not insecure, require_encryption=require_encryption)
@@ -470,6 +474,7 @@ def certificate_is_for(certificate: Mapping[str, Any], host: str, names: Iterabl
 
 
 def _matches(kind: str, value: str, wanted: str) -> bool:
+    """Whether a certificate's subject alternative name, given by its `kind` and `value`, is for the host `wanted`."""
     ip = _ip(wanted)
     if ip is not None:
         return kind == "IP Address" and _ip(value) == ip
@@ -479,7 +484,7 @@ def _matches(kind: str, value: str, wanted: str) -> bool:
     wanted = wanted.lower().rstrip(".")
     if value.startswith("*."):
         _, _, parent = wanted.partition(".")
-        return "." in parent and parent == value[2:]
+        return "." in parent and parent == value[2:]  # a wildcard stands for one label, and `*.com` matches nothing
     return value == wanted
 
 

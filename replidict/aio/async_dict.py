@@ -1170,7 +1170,8 @@ class Opening(AbstractAsyncContextManager[AsyncDict[Any, Any]]):
         return self._open().__await__()
 
     async def _open(self) -> AsyncDict[Any, Any]:
-        opened: list[ReplicatedDict[Any, Any]] = []
+        """Open the dict in a thread. If this call fails or is cancelled, close the dict again."""
+        opened: list[ReplicatedDict[Any, Any]] = []  # a cancelled `in_thread` returns no result
         try:
             await in_thread(lambda: opened.append(self._make()), cancellable=True)
             a = opened[0].aio

@@ -23,9 +23,13 @@ in_handler: ContextVar[IsContained | None] = ContextVar("replidict.in_handler", 
 
 @contextmanager
 def containing_exits() -> Iterator[None]:
-    """Install the task factory until the loop's last such block ends, unless the program has its own factory.
-    Some loops, such as that of `simulate`, don't support one."""
+    """While the block runs, keep a `sys.exit` in a task that a job's handler creates from ending the event loop.
+
+    This installs a task factory, which all such blocks in the loop share. It has no effect if the program has its own
+    factory.
+    """
     loop = asyncio.get_running_loop()
+    # Some loops, such as that of `simulate`, don't support task factories.
     if type(loop).get_task_factory is asyncio.AbstractEventLoop.get_task_factory:
         yield
         return

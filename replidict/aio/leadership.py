@@ -111,7 +111,7 @@ class Leadership(Unpicklable):
             await asyncio.sleep(pause * copy.consensus.rng.uniform(1, 2))
 
     async def _lead(self, held: Held, waiter: TaskWaiter) -> WorkResult:
-        """Run the work once, and release the lock."""
+        """Run the work in a task until it ends or the lock is lost, and then release the lock."""
         self._held = held
         work = asyncio.get_running_loop().create_task(self._run_work(held), name=f"leader {self._spec.name}")
         self._work_task = work
@@ -121,15 +121,15 @@ class Leadership(Unpicklable):
                 await waiter.wait()  # the lock's request wakes the same waiter when the lock is lost
             work.cancel()
             await asyncio.wait([work])
-        except asyncio.CancelledError:
-            self._core.copy.locks.end_work(held._request)
+        except asyncio.CancelledError:  # this candidate is being stopped
+            self._core.copy.locks.end_work(held._request)  # sets `held.lost`, but keeps the lock
             work.cancel()
             with suppress(asyncio.CancelledError):  # raised if `stop` is called twice
                 await ended(work, self._core.timeout)
             if work.done():
                 self._outcome(work, held)  # logs the work's error, if it has raised one
             else:
-                self._core.copy.locks.abandon_work(held._request)
+                self._core.copy.locks.abandon_work(held._request)  # calls the `on_lost` callbacks, and releases it
             raise
         else:
             return self._outcome(work, held)
@@ -140,6 +140,7 @@ class Leadership(Unpicklable):
                 await self._driver.run(release, held, self._core.timeout)
 
     async def _run_work(self, held: Held) -> None:
+        """Call and await the program's function. Raises `TypeError` if its result can't be awaited."""
         try:
             result = self._work(held)
             if not isawaitable(result):

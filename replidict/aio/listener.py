@@ -26,6 +26,7 @@ class Listener(BaseListener):
     _watch: Watch[Any, Any]
 
     async def _start(self) -> Self:
+        """Wait for the first snapshot, and start the task that calls the callback."""
         try:
             first = await self._watch.next(self._timeout)
         except BaseException:
@@ -34,7 +35,7 @@ class Listener(BaseListener):
         events = self._first_events(first)
         self._task = asyncio.create_task(self._run(events), name="on_change")
         self._task.add_done_callback(self._forget)  # the task may be cancelled before it begins
-        _listeners.add(self)
+        _listeners.add(self)  # the event loop keeps only a weak reference to the task
         return self
 
     def _forget(self, *task: object) -> None:
@@ -51,13 +52,14 @@ class Listener(BaseListener):
             self._forget()  # in a simulation, the done callback doesn't run once the process has ended
 
     async def _report(self, events: Iterator[Event[Any, Any]]) -> None:
+        """Pass each event to the callback, and log its errors. Let other tasks run after every `AT_ONCE` events."""
         for count, event in enumerate(events, 1):
             try:
                 result = self._call(event)
                 if isawaitable(result):
                     await result
             except (Exception, asyncio.CancelledError) as error:
-                if must_end(self._task, error):
+                if must_end(self._task, error):  # otherwise the error is the callback's own, even a `CancelledError`
                     raise
                 self._log_failure(event)
             if count % AT_ONCE == 0:

@@ -114,6 +114,7 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
     _instead = "open the directory there with share=True, and call follow(after=...) with the last number"
 
     def __init__(self, d: HasDriver[V], prefix: str, after: int | None) -> None:
+        """See `Stream.follow`. This must not block, so `_start` does whatever needs a wait."""
         super().__init__(d._driver)
         self._prefix = prefix
         self._after = after
@@ -121,8 +122,8 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
             self._reader = entry_reader(d._core, prefix, after, self._waiter.wake)
         else:
             self._reader = _Placeholder(d._core, prefix, after, self._waiter.wake)
-        self._is_new = after is None
-        self._is_entered = False
+        self._is_new = after is None  # whether the follower may still begin at the node's newest entry
+        self._is_entered = False  # whether `async with` or `async for` has begun
         if isinstance(self._reader, RemoteEntryReader | _Placeholder):
             # Once the event loop has run, the program may have appended entries: see `_start`.
             asyncio.get_running_loop().call_soon(setattr, self, "_is_new", False)
@@ -152,7 +153,11 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
             await self._waiter.run(self._reader.start_now())
 
     def _replace_placeholder(self, is_from_now: bool) -> Steps[None]:
-        """Wait until the copy can be read, and create the real reader."""
+        """Wait until the copy can be read, and create the real reader.
+
+        Without `after`, the reader begins at the newest entry if `is_from_now` is set. Otherwise it begins at the first
+        revision that this process saw, because the program may have appended entries since.
+        """
         placeholder = self._reader
         core = self._core
         if not isinstance(core, DictCore):  # the follower is closed

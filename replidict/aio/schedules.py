@@ -46,6 +46,7 @@ class Schedule(BaseSchedule):
         await self.close()
 
     async def _run(self, driver: Driver) -> None:
+        """At each due time, compute the value and put the job, until the schedule ends."""
         loop = self._loop
         try:
             while (due := await driver.run(loop.until_due)) is not None:

@@ -55,6 +55,7 @@ class Inbox:
             self._step_end.call(self._wake)
 
     def _wake(self) -> None:
+        """Have the event loop call `_empty`. If the loop is closed, drop the waiters, which can never be resumed."""
         loop = self.loop()
         try:
             if loop is not None:
@@ -67,12 +68,14 @@ class Inbox:
             logger.exception("can't wake an event loop, so its coroutines don't get this node's answers")
 
     def _empty(self) -> None:
-        """Wake the coroutines whose waiters were woken. Runs in the event loop."""
+        """Resume up to `AT_ONCE` of the waiting coroutines, and schedule another call if more are left. Runs in the
+        event loop."""
         for _ in range(AT_ONCE):
             if not self._woken:
                 break
             self._woken.popleft().resume()
         if not self._woken:
+            # Look again after resetting the flag: another thread's `put` may still have seen it set.
             self._scheduled = False
             if not self._woken:
                 return

@@ -151,6 +151,7 @@ class Worker(BaseWorker):
 
     async def _call(self, slot: Slot, parent: asyncio.Task[None], job: object) -> object:
         """Await the handler. If the slot's task, `parent`, is cancelled meanwhile, give the job back."""
+        # Tell the task factory that a `sys.exit` in one of the handler's tasks should fail only this attempt.
         in_handler.set(self._only_ends_attempt)
         result = self._handler(job)
         if not isawaitable(result):

@@ -121,16 +121,18 @@ class Lookup:
         return await self.d.aio._driver.run(self._clearing, prefix, own)
 
     def _clearing(self, waiter: Waiter, prefix: str, required_prefix: str | None) -> Steps[list[str]]:
+        """Return the keys with `prefix` that this process's token may remove. Raises `AccessDenied` unless it may
+        remove all keys with `required_prefix`."""
         core = self.d._core
         yield from waiter.until_readable(core.seconds(self.timeout))
-        access = core.copy.access
-        with_prefix = core.keyspace.full_prefix
+        access = core.copy.access  # None without a token
+        to_full_key = core.keyspace.full_prefix
         if required_prefix is not None:
-            core.copy.check_access(Touch("prefix", with_prefix(required_prefix)))
-        if access is not None and not access.visible(with_prefix(prefix)):
+            core.copy.check_access(Touch("prefix", to_full_key(required_prefix)))
+        if access is not None and not access.visible(to_full_key(prefix)):
             return []
         keys = yield from self._listing(waiter, prefix)
-        return [key for key in keys if access is None or access.allows(Touch("key", with_prefix(key)))]
+        return [key for key in keys if access is None or access.allows(Touch("key", to_full_key(key)))]
 
     def _finding(self, waiter: Waiter, keys: Sequence[str]) -> Steps[Found]:
         core = self.d._core

@@ -37,13 +37,16 @@ class BaseListener(Unpicklable):
     def __init__(
         self, core: DictCore[Any, Any], watch: BaseWatch[Any, Any], callback: Callback, snapshot: bool
     ) -> None:
-        watch._reader.leave_encoded()
+        """Take over a watch that begins with a snapshot. The callback gets the events of that first snapshot only if
+        `snapshot` is True."""
+        watch._reader.leave_encoded()  # `_call` decodes each value, so that a bad one doesn't end the watch
         watch._reader.shows_snapshots = snapshot
         self._watch = watch
         self._callback = callback
         self._copy = core.copy
         self._decode = core.codec.decode
         self._timeout = core.timeout
+        # The last event of each existing key, to compare snapshots with.
         self._known: dict[Hashable, Event[Any, Any]] = {}
 
     @property

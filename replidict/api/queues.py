@@ -221,14 +221,14 @@ class BaseJob(Unpicklable, Generic[V]):
         """Record why this attempt failed, and the delay from `backoff`. Both are sent when the job is given back."""
         spec = self._request.spec
         text = error_text(reason, self._unrelated_error)
-        self._request.plan(Ending(GIVEN_BACK, text))
+        self._request.plan(Ending(GIVEN_BACK, text))  # with the default delay, in case `backoff` fails
         if spec.backoff is None or self._is_last_attempt:
             return
         try:
             delay_ms = delay_ms_of(seconds_of(spec.backoff(self.attempts), f"backoff({self.attempts})"))
             self._request.plan(Ending(GIVEN_BACK, text, delay_ms))
         except BaseException as error:
-            if not isinstance(error, Exception) or from_signal(error):
+            if not isinstance(error, Exception) or from_signal(error):  # the program is being interrupted
                 withdraw(self._held)
                 raise
             logger.exception("backoff= has failed for job %d of %r, so the default is used", self.number, spec.name)

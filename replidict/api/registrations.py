@@ -72,15 +72,15 @@ class _Keeper:
         self._ttl = ttl
         self._core: object = core  # keeps the dict open until `close`, even if the program drops the registration
         self._lease: HeldLease | None = None
-        self._latest_put: Prepared | None = None
-        self._stored_put: Prepared | None = None
-        self._stored_lease: HeldLease | None = None
+        self._latest_put: Prepared | None = None  # the write of the value that the key should have
+        self._stored_put: Prepared | None = None  # the last write that succeeded
+        self._stored_lease: HeldLease | None = None  # the lease of that write
         self._writing = False
-        self._is_taken_over = False
+        self._is_taken_over = False  # whether somebody else has overwritten the key
         self._seen_at: int | None = None  # the last revision known to have the key, or None once it is found missing
-        self._updates: list[_Update] = []
+        self._updates: list[_Update] = []  # the callers that wait for a value to be stored, oldest first
         self._updates_in_flight = 0  # how many of the updates the last write was made for
-        self._unpin: Callable[[], object] | None = None
+        self._unpin: Callable[[], object] | None = None  # lets a partial copy drop the key again
         self.closed = False
 
     @property
@@ -92,10 +92,11 @@ class _Keeper:
         return self._copy.is_readable and self._keyspace.map.find(self._key) is not None
 
     def store(self, put: Prepared, update: _Update) -> None:
-        """Make `put` the latest value, and finish `update` when it is stored or refused."""
+        """Make `put` the latest value, and wake the caller that waits on `update` when it is stored or refused. The
+        work is done in the node's thread."""
 
         def accept() -> None:
-            if self._unpin is None:
+            if self._unpin is None:  # even a partial copy must have the key, to notice when it disappears
                 self._unpin = self._copy.pin(self._keyspace.encode(self._key))
             self._latest_put = put
             # Drop the callers that have timed out, except those of the write in flight, which are counted by position.
@@ -103,12 +104,12 @@ class _Keeper:
             self._updates[in_flight:] = [*(each for each in self._updates[in_flight:] if not each.abandoned), update]
             self._advance()
 
-        def called() -> None:
+        def fail_if_stopped() -> None:
             if self._copy.failure is not None:
                 update.error = self._copy.failure
                 update.finish()
 
-        self._copy.call(accept, called)
+        self._copy.call(accept, fail_if_stopped)
 
     def close(self, done: Callable[[], object]) -> None:
         """Stop keeping the key, and revoke its lease. `done` is called when the key is gone."""
@@ -181,10 +182,10 @@ class _Keeper:
     def _request_lease(self) -> None:
         """Request a new lease. `_advance` runs again when it is granted, renewed or lost."""
 
-        def answered() -> None:
+        def report_refusal() -> None:
             if isinstance(write.error, NotCommitted):  # after any other error, `lost` is called
                 self._on_refusal(write.error, len(self._updates))
-            elif isinstance(write.result, str):
+            elif isinstance(write.result, str):  # the state machine has refused the lease, and says why
                 self._on_refusal(refusal_in(write.result), len(self._updates))
 
         def lost(why: str) -> None:
@@ -193,10 +194,10 @@ class _Keeper:
             self._advance_soon()
 
         lease = None  # in case `lost` runs before `ask` has returned
-        lease, write = self._copy.leases.ask(self._ttl, answered, {USER: lost})
+        lease, write = self._copy.leases.ask(self._ttl, report_refusal, {USER: lost})
         lease.on_acknowledged = self._advance_soon
         self._lease = lease
-        if self.closed:
+        if self.closed:  # another thread's `close` may have missed the new lease
             self.close(self._advance_soon)
 
     def _write(self, put: Prepared, lease: HeldLease, *, if_absent: bool = False) -> None:
@@ -278,8 +279,10 @@ class BaseRegistration(Unpicklable, Generic[V]):
         return self._keeper.is_stored
 
     def _begin(self, waiter: Waiter, value: V) -> Steps[None]:
+        """Store the first value. If that fails or times out, close the registration, so that no key is left behind."""
         try:
             yield from waiter.until_loaded(self._timeout)
+            # The stored item, if its unknown fields must be kept.
             present = yield from self._operations.fetch_unknown(waiter, self._key, self._timeout)
             if not (yield from self._store(waiter, value, present)):
                 raise OutcomeUnknown(

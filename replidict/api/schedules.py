@@ -71,7 +71,8 @@ class BaseSchedule(Unpicklable):
         else:
             data = core.codec.encode(value)
             self._make_value = lambda due: data
-            self._encode = bytes
+            self._encode = bytes  # the fixed value is already encoded
+        # `_open_loop` warns if two open schedules have the same identity, but different definitions.
         self._identity = id(core.copy), prefix, name
         self._definition = job, value if callable(value) else data
 
@@ -163,6 +164,7 @@ class Schedule(BaseSchedule):
         self.close()
 
     def _run(self) -> None:
+        """At each due time, compute the value and put the job, until the schedule ends. Runs in its own thread."""
         loop = self._loop
         waiter = self._waiter
         try:
@@ -177,5 +179,5 @@ class Schedule(BaseSchedule):
                     waiter.run(loop.put(waiter, data))
         finally:
             loop.stopping = True
-            self._core = None
+            self._core = None  # no longer keep the dict open
             self._ended.set()

@@ -140,8 +140,9 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         1 again, and the new entries must not be mistaken for the old stream's."""
         previous = self._last_series
         series = self._series()
+        # In one stream, the last number never decreases. `since` identifies the stream, or is 0 if it is not set yet.
         is_same_stream = previous and series and series.last >= previous.last and previous.since in (0, series.since)
-        if previous is None or not previous.last or is_same_stream:
+        if previous is None or not previous.last or is_same_stream:  # an empty stream had nothing to lose
             self._last_series = series
             return
         raise HistoryLost(
@@ -174,7 +175,10 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
             return None
         series = self._series()
         oldest = self._oldest(self.position)
+        # A stream records the ranges that it has skipped. Among imported entries, every gap counts as skipped.
         skipped_to = oldest - 1 if series is None else dict(series.gaps).get(number)
+        # A follower that has just resumed after a number gets the error, because it may have read entries that a
+        # restore has lost.
         if self._skips_gaps and skipped_to is not None:
             self.position = skipped_to
             return self._next()
@@ -192,6 +196,7 @@ class RemoteEntryReader(EntryReader[V]):
 
     @override
     def _begin(self, after: int | None) -> None:
+        """Watch the stream for changes, and request the first page. The exact start is known only when that arrives."""
         self.cursor = self._copy.cursor(Interest(prefix=self.prefix), self._wake)
         self.position = after or 0
         self._knows_start = False
@@ -240,12 +245,13 @@ class RemoteEntryReader(EntryReader[V]):
         copy = self._copy
         is_from_now = pending_read.query.since is not None
         deadline = copy.clock() + copy.timeout
+        # Don't wait for a node that has no leader or is behind (`is_served`).
         while not (pending_read.answered or self.cursor.closed) and copy.reads.is_served and copy.clock() < deadline:
             yield ANSWER_TIME
         self._receive_page()
-        if is_from_now and self._pending_read is None:
+        if is_from_now and self._pending_read is None:  # the page has arrived, so skip its entries
             self.position = self._last()
-            if len(self._rows) == PAGE:
+            if len(self._rows) == PAGE:  # the stream may go on beyond a full page
                 self._fetch()
 
     def _receive_page(self) -> None:
@@ -279,6 +285,8 @@ class RemoteEntryReader(EntryReader[V]):
 
     @override
     def _take(self) -> Entry[V] | None:
+        """Return the next entry of the current page. If there is none, return None, and request a page if that may
+        help."""
         self._receive_page()
         if self._pending_read is not None:
             return None

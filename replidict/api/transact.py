@@ -263,21 +263,21 @@ class Attempts:
         return self._clock() >= self._deadline
 
     def before_commit(self, state: TransactionState) -> None:
-        """Called just before the writes are sent.
+        """Check whether the transaction may send its writes now, or raise `TransactionConflict`.
 
-        Raises `TransactionConflict` if another transaction has locked the keys, and a retry is allowed. Also raises it
-        if this is a retry and the deadline has passed. `again` then decides whether to retry.
+        It may not if this is a retry and the deadline has passed. Unless this is its last attempt, it also gives way to
+        transactions that have locked its keys after repeated conflicts. `again` then decides whether to retry.
         """
         if self._runs > 1 and self.is_late():
             raise conflict(self._conflict)
         if self._copy.lock_names and self._runs != self._max_attempts and (turns := self._get_turns()) is not None:
             locked_keys = turns.locked(state.reads.keys)
             prefix_locks = turns.locked_prefixes(state.written())
-            turns.wanted.update(prefix_locks)
+            turns.wanted.update(prefix_locks)  # the next attempt waits for these locks
             if locked_keys is not None or prefix_locks:
                 raise conflict(locked_keys or [])
         if self._turns is not None:
-            self._turns.before_writes()
+            self._turns.before_writes()  # may release this call's own locks, in the same batch as the writes
 
     def again(self, keys: Sequence[Hashable], body: Body) -> Steps[None]:
         """After a conflict, wait until the body may run again. `keys` are the keys in conflict. If there are none, the

@@ -588,7 +588,11 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         return None if item is None else item.value
 
     def _listing(self) -> Mapping[Any, Any]:
-        """Return the content of this view, as in `OwnListing`. Later writes may change it."""
+        """Return all keys of this view, including the transaction's own writes, each with an object whose `value` is
+        its encoded value. Later writes may change the result.
+
+        A view with a type leaves out the records in which schedules keep their state.
+        """
         self._state.check_open()
         base = self._reads.everything(self._prefix)
         if not self._prefix and not self._writes:  # a large dict is not copied
@@ -597,7 +601,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         if self._codec.converter is None or not listing.may_have_records:
             return listing
         visible = without_records(self._codec, listing)
-        listing.may_have_records = visible is not listing
+        listing.may_have_records = visible is not listing  # if it had none, skip the search next time
         return visible
 
     def _snapshot(self) -> Mapping[Any, Any]:

@@ -233,6 +233,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         """The revision and the items of a snapshot that `take` has not returned yet, or None."""
         self._read_up_to = 0 if snapshot else None
         """The revision that the watch had reached before the pending snapshot, or None if no snapshot is pending."""
+        # Open the cursor. While a partial copy is loading, there is no revision to begin at, so use a placeholder.
         if snapshot and self._copy.prefixes is not None and self._copy.is_loading:
             self._phase = _WatchPhase.LOADED_COPY
             self.cursor = Cursor(self._copy.history, interest, wake, self._copy.history.newest)
@@ -315,22 +316,24 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
 
     @override
     def wait(self, seconds: float | None) -> Steps[bool]:
-        """Wait for the next change or, if a snapshot is needed, for the next step towards it."""
-        if self._phase in (_WatchPhase.CHANGES, _WatchPhase.CLUSTER_DATA):
+        """Wait for the next change or, if a snapshot is needed, for the next step towards it. Returns False after a
+        timeout."""
+        if self._phase in (_WatchPhase.CHANGES, _WatchPhase.CLUSTER_DATA):  # `wake` is called in both cases
             return (yield from super().wait(seconds))
         if in_node_thread():
             raise waits_for_itself(ReplidictError, "no snapshot was taken")
-        if (query := self._query) is not None:
+        if (query := self._query) is not None:  # the snapshot is being fetched from the node
             return (yield from self._wait_for_answer(query, seconds))
-        call = self._look_call or self.request_snapshot()  # a cancelled `wait` may have left one pending
+        # Have the node's thread take the snapshot, unless a cancelled `wait` has already asked for that.
+        call = self._look_call or self.request_snapshot()
         if not call.done():
             is_woken = yield from self._wait_for_look(seconds)
             if not is_woken:
                 return False
         if call.done():
             self._look_call = None
-            call.result()
-            if self._phase is _WatchPhase.LOADED_COPY:
+            call.result()  # raises the error of that call, if any
+            if self._phase is _WatchPhase.LOADED_COPY:  # the copy is loaded now, so a real cursor can be opened
                 self._replace_placeholder()
         return True
 
@@ -369,16 +372,17 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
     def look(self) -> None:
         """Copy the current state for a snapshot, and continue with the changes after it. Runs in the node's thread,
         between two steps, so that no change is missed or reported twice."""
+        # No snapshot is needed, or none is possible yet.
         if self._phase in (_WatchPhase.CHANGES, _WatchPhase.LOADED_COPY):
             return
-        if self._copy.lacks_data:
+        if self._copy.lacks_data:  # a new member: try again once it has caught up with the cluster
             self._phase = _WatchPhase.CLUSTER_DATA
             confirm(self._copy.reads, lambda: True, self._on_data)
             return
         interest = self._interest
         if self._is_copied:
             self._use_snapshot(self._copy.revision, self._keyspace.snapshot(interest.key, interest.prefix))
-        elif self._query is None:
+        elif self._query is None:  # this process doesn't copy the keys, so ask the node for them
             prefix = None if interest.prefix is None else pack_text(interest.prefix)
             query = Pairs(prefix) if interest.encoded is None else Find([interest.encoded])
             self._query = QueryRead(self._wake, query)
@@ -463,9 +467,13 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         return self.cursor.history.has_changed(item.key, revision)
 
     def _snapshot(self, revision: int, items: _SnapshotItems) -> Change[K, V] | None:
-        """Decode the pending snapshot. With `resync`, returns None if a value can't be decoded but has changed since,
-        so that a new snapshot is taken."""
+        """Decode the pending snapshot, and return it.
+
+        A value that can't be decoded raises `DecodingError`. With `resync`, a new snapshot is then requested and, if
+        the value has changed since, None is returned instead.
+        """
         events = []
+        # Data that no leader has confirmed may be stale. Record the read, so that later writes can be checked.
         if self.shows_snapshots and (reads := self._copy.unconfirmed_reads) is not None:
             if self._interest.encoded is None:
                 reads.note_prefix(self._interest.prefix or "")
@@ -477,7 +485,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             if not self._interest.covers(canonical):
                 continue
             key = self._keyspace.decode(item.key)
-            if is_hidden(self._codec, key, item.value):
+            if is_hidden(self._codec, key, item.value):  # a view with a type leaves out the records of schedules
                 continue
             try:
                 events.append(Event("set", key, self._decode(key, item.value), None, item.revision))
@@ -636,21 +644,23 @@ class Watch(BaseWatch[K, V], BlockingIterator[Change[K, V]]):
     def __init__(
         self, core: DictCore[K, V], key: Any, prefix: str | None, after: int | None, snapshot: bool, resync: bool
     ) -> None:
-        """See `ReplicatedDict.watch`."""
+        """Open a watch with the arguments of `ReplicatedDict.watch`. If it begins with a snapshot, wait for that, up to
+        the dict's timeout."""
         super().__init__(core, ThreadWaiter(core.copy))
         self._reader = ChangeReader(core, key, prefix, after, snapshot, resync, self._waiter.wake)
         try:
+            # With a partial copy, the node must first register the watch, or confirm that it has the history.
             if after is None:
                 core.run(self._reader.start_now)
             else:
                 core.run(self._reader.check_start, core.timeout)
             # If the data has not arrived by the deadline, `next` takes the snapshot.
             deadline = core.copy.clock() + core.timeout
-            while self._reader.wants_state:
+            while self._reader.wants_state:  # a snapshot is still needed
                 try:
                     core.copy.await_copy()
                 except ReadTimeout:
-                    if not core.copy.is_unconfirmed:
+                    if not core.copy.is_unconfirmed:  # if only a leader is missing, the local data can still be used
                         raise
                 seconds_left = max(deadline - core.copy.clock(), 0.0)
                 if not self._waiter.run(self._reader.wait(seconds_left)):

@@ -151,10 +151,10 @@ class Slot:
         the request from this list owns it."""
         self.returned = False
         """Whether the handler of the running job has returned."""
-        self.call: TimedCall | None = None
+        self.call: TimedCall | None = None  # the handler's call in progress, if the queue has a time limit
         self.abandoned = False
         """Set when the job has outlasted the grace period."""
-        self.over = False
+        self.over = False  # whether the thread or task has ended
 
 
 class BaseWorker(Unpicklable):
@@ -269,8 +269,10 @@ class BaseWorker(Unpicklable):
                 if not waiter.copy.is_readable:
                     yield from waiter.until_readable(inf)
                 queued_request = None
+                # Use the request that was queued when the previous job ended, if there is one.
                 with suppress(IndexError):
                     queued_request = slot.ahead.pop()
+                # Block without a timeout.
                 held = yield from self._queue._take(waiter, True, None, queued_request)
                 slot.held = held
                 if self._warned_at is not None:
@@ -283,7 +285,7 @@ class BaseWorker(Unpicklable):
                 if waiter.copy.failure is not None or isinstance(error, SecurityError | ClosedError):
                     raise
                 self._log_outage(error)
-                yield from Pending(waiter).wait(pause)
+                yield from Pending(waiter).wait(pause)  # nothing finishes it, so this only sleeps
                 pause = min(2 * pause, LONGEST_PAUSE)
             slot.held = None
             if self._stopping:
@@ -427,15 +429,17 @@ class BaseWorker(Unpicklable):
     # -- supervisor ---------------------------------------------------------------------------------------------------
 
     def _until_grace_ends(self) -> Steps[None]:
-        """Wait until the worker is stopping, and its jobs have ended or have had their grace period."""
+        """Supervise the running worker, and enforce the jobs' time limit. Return once the worker is stopping, and its
+        jobs have ended or have had their grace period."""
         logger.info(
             "the worker of %r has started, and runs up to %s at a time", self._name, counted(len(self._slots), "job")
         )
         while not self._stopping:
-            if self._checks_unused:
+            if self._checks_unused:  # a slot has requested its next job in advance, and may not start it in time
                 yield from self._drop_unused()
             else:
                 yield self._enforce_time_limit()
+        # The worker is stopping, so it takes no more jobs.
         for slot in self._slots:
             self._withdraw_next_request(slot)
         if running := sum(slot.held is not None for slot in self._slots):
@@ -445,6 +449,7 @@ class BaseWorker(Unpicklable):
                 self._grace,
                 counted(running, "job"),
             )
+        # Wait for the running jobs. After Ctrl-C, give up once the cluster has had no leader for `ELECTION_TIME`.
         copy = self._core.copy
         leader_seen_at = copy.clock()
         for seconds_left in self._until(lambda: self._skips_grace or all(map(self._is_over, self._slots)), self._grace):
@@ -521,14 +526,18 @@ class BaseWorker(Unpicklable):
         return bool(count)
 
     def _settle(self, had_jobs: bool) -> Steps[None]:
-        """Wait until the cluster has ended the worker's requests, because the process may exit next. An idle worker
-        doesn't wait for the end of an outage."""
+        """Wait until the cluster has applied the withdrawal of the worker's requests, because the process may exit
+        next.
+
+        `had_jobs` says whether running jobs were given back. If not, the worker doesn't wait for the end of an outage.
+        """
         seconds = self._core.timeout
         yield from self._until(lambda: all(self._is_over(slot) or slot.abandoned for slot in self._slots), seconds)
-        with suppress(ReplidictError):
+        with suppress(ReplidictError):  # after an error, go on to the warning
             if had_jobs or self._core.copy.status().leader is not None:
-                write = self._supervisor.write(NOTHING, seconds)  # writes are applied in order
-                if self._is_interrupted:
+                # Once this empty write is applied, so are the earlier ones.
+                write = self._supervisor.write(NOTHING, seconds)
+                if self._is_interrupted:  # after Ctrl-C, wait only while there is a leader
                     write = while_led(self._core.copy, write)
                 yield from write
             return
@@ -642,12 +651,13 @@ class Worker(BaseWorker):
             self._note_end()
 
     def _run(self, slot: Slot) -> None:
+        """Take jobs and run them, one at a time, until the worker stops. Runs in the slot's thread."""
         waiter = slot.waiter
         assert isinstance(waiter, ThreadWaiter)
-        running_in.set(self)
+        running_in.set(self)  # lets `stop` notice that a handler has called it
         try:
             while (job := waiter.run(self._next(slot))) is not None:
-                copy_context().run(self._run_job, slot, job)
+                copy_context().run(self._run_job, slot, job)  # a handler's context variables must not affect later jobs
         except BaseException as error:  # noqa: BLE001 -- `work` raises it
             self._fail(error)
         finally:

@@ -431,7 +431,8 @@ def warn_of_missing_separator(keyspace: Keyspace) -> None:
     prefix = keyspace.prefix
     if not prefix[-1].isalnum() or not is_called_by_program():
         return
-    overlapping = f"{prefix}2"
+    overlapping = f"{prefix}2"  # an example for the message: `cart/1` also covers `cart/12`
+    # A plain word gets a warning only if it overlaps with another such prefix that the program has used.
     if prefix.isalpha():
         earlier_prefixes = keyspace.warned.bare_prefixes
         related = [
@@ -441,7 +442,7 @@ def warn_of_missing_separator(keyspace: Keyspace) -> None:
             earlier_prefixes.add(prefix)
         if not related:
             return
-        prefix, overlapping = sorted([prefix, min(related)])
+        prefix, overlapping = sorted([prefix, min(related)])  # the shorter one comes first
     frame = program_frame()
     keyspace.warned.once(
         ("separator", frame.f_code, frame.f_lineno),

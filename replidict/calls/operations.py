@@ -493,8 +493,9 @@ class Operations(Generic[K, V]):
         encoded = self._keyspace.encode(key) if revision is None else self._keyspace.encode_lookup(key)
         data = self._values.encode(value, key)
         revision = None if revision is None else _revision_of(revision)
-        if encoded is None:
+        if encoded is None:  # such a key can't be stored, so it has no revision
             return None
+        # To keep the stored fields that the view's type doesn't know, the old value must be read first.
         if revision is not None and self._values.keeps_unknown:
 
             def has_revision(item: Item | None) -> bool:
@@ -504,11 +505,11 @@ class Operations(Generic[K, V]):
                 yield from self._set_if_matches(waiter, key, value, encoded, data, has_revision, modifiers, seconds)
             )
         if revision is not None and self._values.warns_of_unknown:
-            self._values.over(self._keyspace.peek(key), data, key, value)  # for its warning
+            self._values.over(self._keyspace.peek(key), data, key, value)  # warns if unknown fields are dropped
         result = yield from waiter.write(modifiers.if_at(encoded, revision, data), seconds)
         # The result is a revision only if the value was stored.
         if revision is None and isinstance(result, int):
-            self._values.over(None, data, key, value)  # for its warning
+            self._values.over(None, data, key, value)  # warns if the value is a copy that lacks unknown fields
         return result if isinstance(result, int) else None
 
     def _set_if_matches(
@@ -554,31 +555,40 @@ class Operations(Generic[K, V]):
         return (yield from waiter.write(Prepared(operation, len(encoded)), seconds)) is True
 
     def pop(self, waiter: Waiter, key: K, seconds: float) -> Steps[Any]:
-        """Remove a key and return its value."""
+        """Remove a key and return its value. Raises `KeyError` if it is absent.
+
+        A value that can't be decoded must stay in the dict. So the state machine pops the key directly only if every
+        machine can decode the value. Otherwise, it is decoded here first, and then removed if it is unchanged.
+        """
         encoded = self._keyspace.encode_lookup(key)
         if encoded is None:
             raise KeyError(key)
 
-        def look() -> Steps[tuple[Prepared, Any]]:
+        def prepare() -> Steps[tuple[Prepared, Any]]:
             item = yield from self.find(waiter, encoded, seconds)
             if item is None:
                 raise KeyError(key)
             return _removal(cmd.Remove(encoded, item.revision)), self._values.decode(key, item.value)
 
-        what = f"the value of key {brief(key)}"
-        take = self._take(encoded, self._size_of(key))
-        taken, value = yield from write_if_unchanged(waiter, look, NOTHING, what, seconds, take)
-        if not isinstance(taken, list):
+        subject = f"the value of key {brief(key)}"
+        direct_pop = self._take(encoded, self._size_of(key))
+        result, value = yield from write_if_unchanged(waiter, prepare, NOTHING, subject, seconds, direct_pop)
+        if not isinstance(result, list):
             return value
-        _, data = taken  # `take` has removed the key, and returned the encoded pair
+        _, data = result  # the direct pop has succeeded, and returned the encoded pair
         return self._values.decode(key, data)
 
     def popitem(self, waiter: Waiter, seconds: float) -> Steps[tuple[Any, Any]]:
-        """Remove and return the pair that was inserted last."""
+        """Remove and return the pair that was inserted last.
+
+        As in `pop`, the first write pops it directly if it can. Otherwise, the pair is read and decoded here, and then
+        removed if it is unchanged.
+        """
         keyspace = self._keyspace
 
-        def look() -> Steps[tuple[Prepared, tuple[Any, Any]]]:
+        def prepare() -> Steps[tuple[Prepared, tuple[Any, Any]]]:
             item = yield from keyspace.finding_last(waiter, seconds)
+            # A view with a type skips the records of schedules.
             if item is not None and self._is_hidden(keyspace.decode(item.key), item.value):
                 item = yield from self._find_last_shown(waiter, seconds)
             if item is None:
@@ -589,11 +599,11 @@ class Operations(Generic[K, V]):
             return removal, (key, self._values.decode(key, item.value))
 
         # Once the first write is applied, the copy includes every key that was inserted before the call.
-        first = NOTHING if keyspace.prefix else self._take(None)
-        taken, pair = yield from write_if_unchanged(waiter, look, NOTHING, "the last key", seconds, first)
-        if not isinstance(taken, list):
+        first_write = NOTHING if keyspace.prefix else self._take(None)
+        result, pair = yield from write_if_unchanged(waiter, prepare, NOTHING, "the last key", seconds, first_write)
+        if not isinstance(result, list):
             return pair
-        encoded, data = taken  # the first write has removed the pair, and returned it
+        encoded, data = result  # the first write has removed the pair, and returned it
         key = decode_key(encoded)
         return key, self._values.decode(key, data)
 
@@ -813,11 +823,12 @@ class Operations(Generic[K, V]):
         self, waiter: Waiter, key: K, operation: cmd.Increment, ttl_ms: int | None, now_ms: int | None, seconds: float
     ) -> Steps[int | float | Decimal]:
         """Compute the sum in this process, and store it if the number has not changed meanwhile. This is for a custom
-        codec or `type=`, which the state machine can't apply."""
+        codec or `type=`, which the state machine can't apply. See `increment` for the ttl and `now_ms`."""
         whole_dict_codec = self._values.for_view(self._keyspace.whole)
         increment = cmd.Transact([], [operation])
 
-        def look() -> Steps[tuple[Prepared, int | float | Decimal]]:
+        def prepare() -> Steps[tuple[Prepared, int | float | Decimal]]:
+            # This transaction has one check, of the key's revision, and one write, of the sum.
             transaction = yield from with_sums(waiter, increment, self._keyspace, whole_dict_codec, seconds)
             data = transaction.writes[0].value  # type: ignore[union-attr]  # it is a `Rewrite`
             _, revision = transaction.checks[0]
@@ -827,7 +838,7 @@ class Operations(Generic[K, V]):
                 transaction = cmd.Transact(transaction.checks, [create])
             return Prepared(transaction, len(operation.key) + len(data)), self._values.decode(key, data)
 
-        _, total = yield from write_if_unchanged(waiter, look, NOTHING, f"the value of {brief(key)}", seconds)
+        _, total = yield from write_if_unchanged(waiter, prepare, NOTHING, f"the value of {brief(key)}", seconds)
         return total
 
     def expire(self, waiter: Waiter, key: object, ttl: Seconds | None, seconds: float) -> Steps[bool]:

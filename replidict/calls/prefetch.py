@@ -119,6 +119,8 @@ class Prefetcher:
         wake: Callable[[], object],
         priority_of: Callable[[Any], int],
     ) -> None:
+        """`timeout` limits each wait for the cluster, and `ttl` is that of the jobs' lease. The class's docstring
+        describes the three functions."""
         self._copy = copy
         self._codec = codec
         self._timeout = timeout
@@ -131,12 +133,12 @@ class Prefetcher:
         self._changed: deque[JobRequest] = deque()  # filled by the node's thread
         self._ready: deque[JobRequest] = deque()  # granted, and not taken by the caller yet
         self._taken: set[JobRequest] = set()
-        self._ended: list[JobRequest] = []  # their endings are not sent yet
-        self._finishing: dict[tuple[bytes, int], HeldLease] = {}  # finished jobs that may still exist
+        self._ended: list[JobRequest] = []  # jobs to finish or give back with the next batch
+        self._finishing: dict[tuple[bytes, int], HeldLease] = {}  # finished, not yet removed; by key and revision
         self._error: ReplidictError | None = None
-        self._paused_until = 0.0
-        self._probe_at = 0.0
-        self._finished_at = deque([-inf], maxlen=QUICK_JOBS)
+        self._paused_until = 0.0  # no job is requested before this time
+        self._probe_at = 0.0  # when to check the less urgent queues for more urgent jobs again
+        self._finished_at = deque([-inf], maxlen=QUICK_JOBS)  # when the most recent jobs were finished
         self._lock = threading.RLock()
         self._has_work = threading.Event()
         self._has_thread = False  # it ends with the last subscription, so an abandoned consumer leaves nothing behind
@@ -183,6 +185,8 @@ class Prefetcher:
             if (queues := self._queues_to_ask()) and (free_slots := self._free_slots()) > 0:
                 used_slots = len(self._taken) + len(self._ready) + len(self._unanswered)
                 is_worth_a_batch = free_slots >= min(used_slots, BATCH_MAX // 2)  # about half of the limit is free
+                # Send at once only if there are ended jobs to report, or a queue probably has more. Otherwise, leave it
+                # to the thread, which waits for a larger batch.
                 if is_worth_a_batch and (self._ended or not all(queue.was_empty for queue in queues)):
                     self._send()
                 else:
@@ -204,12 +208,14 @@ class Prefetcher:
                 request = self._ready.popleft()
                 self._copy.leases.expire_if_overdue(request.lease)
                 if request.state is HELD:
-                    finished_under = self._finishing.get(_version_of(request))  # the lease of an earlier run
+                    # This process may have finished the job already, and then lost its lease in a pause before the job
+                    # was removed. In that case, remove the job now, instead of running it again.
+                    earlier_lease = self._finishing.get(_version_of(request))
                     job = self._begin(request)
-                    if finished_under is None or not finished_under.was_paused:
-                        self._plan_probes()
+                    if earlier_lease is None or not earlier_lease.was_paused:
+                        self._plan_probes()  # look for more urgent jobs in the other queues now and then
                         return job
-                    self._end(job, DONE)  # this process has already finished it, but lost it to a pause
+                    self._end(job, DONE)
             return None
 
     def take_now(self, prefix: str) -> Prefetched | None:
@@ -266,7 +272,8 @@ class Prefetcher:
         yield from ensure_stream_or_queue(waiter, spec.name, jobs=True, seconds=self._timeout)
         request = self._new_request(spec)
         answer = Pending(waiter)
-        on_change = request.woken
+        # Until the answer arrives, the request wakes this call instead of the prefetcher.
+        usual_callback = request.woken
         request.woken = answer.finish
         try:
             self._copy.locks.ask(request, spec, wait=False)
@@ -274,13 +281,13 @@ class Prefetcher:
                 raise not_current(self._copy, self._timeout)
             if request.error is not None:
                 raise request.error
-            request.woken = on_change
+            request.woken = usual_callback
             with self._lock:
                 return self._begin(request) if request.state is HELD else None
         finally:
             if request.state is REFUSED:
                 self._forget(request)
-            elif request.attempt is not RUNNING:
+            elif request.attempt is not RUNNING:  # the caller doesn't get the job, so give it back or stop asking
                 self._copy.locks.withdraw(request)
 
     def _begin(self, request: JobRequest) -> Prefetched:
@@ -316,7 +323,7 @@ class Prefetcher:
         self._wake()
 
     def _collect(self) -> None:
-        """Handle the requests that the cluster has answered, granted or ended."""
+        """Handle the requests that the cluster has answered, granted or ended, and adapt each queue's batch size."""
         while self._changed:
             request = self._changed.popleft()
             state = request.state
@@ -331,6 +338,8 @@ class Prefetcher:
             if state is WAITING:
                 queue.was_empty = True
                 continue
+            # The last request of a batch is the only one that may wait for a job. If it didn't have to, the queue has a
+            # backlog, so the next batch is larger.
             if request is queue.last:
                 queue.last = None
                 was_granted_at_once = request.write.result is True
@@ -462,6 +471,7 @@ class Prefetcher:
         if there is no job."""
         queues = self._queues_to_ask()
         if len(queues) > 1:
+            # First come the queues that are due to be checked for more urgent jobs, and then the others by priority.
             queues.sort(key=lambda queue: (not queue.needs_probe, self._rank(queue)))
         request_count = max(min(self._free_slots(), BATCH_MAX), 0)
         shares = Counter(islice(cycle(queues), request_count))  # round robin
@@ -470,7 +480,7 @@ class Prefetcher:
                 request = self._new_request(queue.spec)
                 self._copy.locks.ask(request, queue.spec, wait=remaining == 0, later=True)
                 self._unanswered.add(request)
-            queue.last = request
+            queue.last = request  # the queue is not asked again until this request has ended or got a job
             queue.needs_probe = False
             self._queues[queue.spec.name] = self._queues.pop(queue.spec.name)  # move it to the end
 

@@ -19,7 +19,7 @@ def ensure_stream_or_queue(waiter: Waiter, prefix: str, jobs: bool, seconds: flo
     copy = waiter.copy
     if not copy.is_readable:
         yield from waiter.until_loaded(copy.timeout)
-    if prefix in copy.known_series:
+    if prefix in copy.known_series:  # this process already knows of the stream or queue
         return
     may_be_new = True
     if copy.prefixes is not None:  # a partial copy doesn't know all streams and queues, so ask the node
@@ -35,6 +35,7 @@ def ensure_stream_or_queue(waiter: Waiter, prefix: str, jobs: bool, seconds: flo
         except StorageError:  # it may be an `OutcomeUnknown`, too
             raise
         except OutcomeUnknown:
+            # At most the stream or queue was created. The caller's own operation has not been sent.
             raise NotCommitted(f"nothing was done, because {why_unanswered(copy, seconds)}") from None
     copy.note_series(prefix)
 
@@ -63,16 +64,21 @@ def change_job(waiter: Waiter, operation: cmd.RetryJob | cmd.CancelJob, seconds:
 
 def destroy(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[None]:
     """Remove a queue if `jobs` is True, otherwise a stream. Each command removes one batch of the entries, so that it
-    does not hold up the nodes."""
+    does not hold up the nodes.
+
+    The last command also removes the entries after `newest_number`, and the queue or stream itself. If too many have
+    been added since the listing, it returns False, and everything is listed again.
+    """
     is_gone = False
     while not is_gone:
         newest_number = (yield from asking(waiter, ReadEntries(prefix), seconds, linearizable=True)).count
         rows = (yield from asking(waiter, ReadEntries(prefix, limit=None, values=False), seconds)).rows
         numbers = [number_in(prefix, decode_key(row.key)) or 0 for row in rows]
-        for start in range(0, len(numbers) + 1, PER_ENTRY_MAX):
+        for start in range(0, len(numbers) + 1, PER_ENTRY_MAX):  # `+ 1`: the last batch must be short, or empty
             batch = numbers[start : start + PER_ENTRY_MAX]
             is_last_batch = len(batch) < PER_ENTRY_MAX
             operation = cmd.DestroyEntries(prefix, jobs, batch, newest_number if is_last_batch else None)
+            # An encoded number takes at most 9 bytes.
             result = yield from waiter.write(Prepared(operation, len(prefix) + 9 * len(batch)), seconds)
             is_gone = result is True
 

@@ -119,18 +119,21 @@ class ReadSet:
         return waiter.read_barrier(seconds)
 
     def find(self, key: Hashable) -> Item | None:
-        """Return the item of a key, or None."""
+        """Return the item of a key, or None, and record the read. Raises `Changed` if the result would not be from the
+        same state as the earlier reads."""
+        # If the transaction has copied the keys under a prefix for a listing, read from that copy.
         if self._copies and (copy := self.copy_with(key)) is not None:
             return copy.get(key)
+        # The fast path, for a str key that exists. It can't be used while expired keys are being hidden.
         if type(key) is str and type(self._readable) is not Hiding:
             item = self._machine.find(key)
             if item is not None and item.revision <= self.revision and self._seen.setdefault(key, item) is item:
                 return item  # it was written before `revision`, so it fits the earlier reads
         encoded = self.encode_lookup(key)
-        if encoded is None:
+        if encoded is None:  # no such key can be stored
             return None
         if (seen := self._seen.get(key)) is not None:
-            return None if isinstance(seen, bytes) else seen
+            return None if isinstance(seen, bytes) else seen  # `_seen` has the encoded key if the key was absent
         item = self._find_new(key)
         self._seen[key] = encoded if item is None else item
         if type(key) is not str:
@@ -237,18 +240,19 @@ class ReadSet:
         is_range = bool(prefix) or limit is not None
         if is_range and not self.whole:
             return self._page_of_range(prefix, after, limit, reverse)
+        # From here on, any write to the dict conflicts with the transaction.
         self._depend_on_whole()
         # Reading a page can take a while, so read it first, and then check that the earlier reads saw the same state.
-        readable = self._machine.readable
+        visible_map = self._machine.readable
         revision, pairs = self._keyspace.pairs(prefix, after, limit, reverse)
         is_same_state = revision == self.revision == self._machine.revision and self._machine.readable is self._readable
-        if not is_same_state and self.whole:
+        if not is_same_state and self.whole:  # an earlier read has already relied on the old state of all keys
             self._abort()
-        if not is_same_state and self._seen:
-            self.everything("")  # a copy can be compared, however busy the dict is
+        if not is_same_state and self._seen:  # the earlier reads of single keys may still be valid
+            self.everything("")  # check them against a copy of the dict, which writers can't disturb
             return self._page_of_copy(prefix, after, limit, reverse)
         self.revision = revision
-        self._readable = readable
+        self._readable = visible_map
         self.whole = True
         return pairs
 
@@ -265,22 +269,24 @@ class ReadSet:
         is_first = not self.has_read
         readable = self._machine.readable
         revision, pairs = self._keyspace.pairs(prefix, after, limit, reverse)
+        # `str.__str__` turns an instance of a subclass into a plain str.
         key_range = range_after(str.__str__(prefix), None if after is None else str.__str__(after), reverse)
         if len(pairs) == limit:  # a full page depends only on the keys up to its last one
             last = pairs[-1][0]
             key_range = key_range._replace(first=last) if reverse else key_range._replace(behind=last + "\0")
+        # Record the range with a summary of its items, by which a later change can be detected.
         page_summary = summary([item for _, item in pairs])
         if key_range not in self.ranges:
             self._ranges_under.add(_common_prefix(key_range), []).append(key_range)
         if self.ranges.setdefault(key_range, page_summary) != page_summary:  # an earlier read saw it differently
             self._abort()
         self._range_work += FEW_KEYS + len(pairs)
-        if is_first:
+        if is_first:  # the first read decides which state the transaction sees
             self.revision = revision
             self._readable = readable
         else:
             self._confirm_range(key_range, revision if limit is None else None)
-        if not is_storable(key_range):
+        if not is_storable(key_range):  # a command can't contain this range
             self._depend_on_whole()
         return pairs
 
@@ -419,8 +425,12 @@ class ReadSet:
         return None if changes is None else dict.fromkeys([*map(place_of, changes), *self._hidden()])
 
     def _removals(self) -> Collection[Hashable] | None:
-        """Return the canonical keys that were removed after `revision`, or None if they are not known. The transaction
-        must be outdated, so that `revision` stays as it is."""
+        """Return the canonical keys that were removed or have expired after `revision`, or None if the history doesn't
+        reach back that far.
+
+        The result is cached, and each call adds only the newer removals. So call this only once `revision` can't
+        advance any more, because one of the transaction's reads is outdated.
+        """
         if self._removed is None:
             self._removed = set()
             self._removed_until = self.revision

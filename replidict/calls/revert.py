@@ -160,23 +160,27 @@ class Reverting:
     def _compare_values(
         self, waiter: Waiter, keys: list[bytes], unmatched: dict[Hashable, Item], seconds: float
     ) -> Steps[None]:
-        """Fetch the values of keys that exist in both states, and record those that differ."""
+        """Fetch the values of keys that exist in both states, remove the keys from `unmatched`, and record those whose
+        value or deadline differs."""
         rows = (yield from asking(waiter, Find(keys), seconds)).rows
         now = self._past_now()  # both clocks are read at one moment, however long the query took
         clock_offset = waiter.copy.cluster_clock.now() - now
         for row in rows:
-            item = unmatched.pop(canonical_key(row.key))
-            if row.lease is not None:
+            past_item = unmatched.pop(canonical_key(row.key))
+            if row.lease is not None:  # a key with a lease belongs to a running process, and is left alone
                 continue
-            deadline = self._past.coordination.leases.deadline(item.position)
-            has_other_wall_deadline = row.wall_ms != self._wall_deadline(waiter, item)
-            if not self._can_come_back(item, now):
-                if not _same_value(item, row):
+            past_deadline = self._past.coordination.leases.deadline(past_item.position)
+            has_other_wall_deadline = row.wall_ms != self._wall_deadline(waiter, past_item)
+            # A key that had a lease then, or would have expired by now, isn't restored. If it differs, delete it.
+            if not self._can_come_back(past_item, now):
+                if not _same_value(past_item, row):
                     self.differences.append(Deviation(row.key, None, row.revision))
             elif has_other_wall_deadline or not (
-                _same_value(item, row) and _same_deadline(deadline, row.deadline, clock_offset)
+                _same_value(past_item, row) and _same_deadline(past_deadline, row.deadline, clock_offset)
             ):
-                self.differences.append(Deviation(item.key, item, row.revision, len(item.value) < len(row.value)))
+                self.differences.append(
+                    Deviation(past_item.key, past_item, row.revision, len(past_item.value) < len(row.value))
+                )
 
     def _wall_deadline(self, waiter: Waiter, item: Item) -> int:
         """Return the wall-clock deadline of an earlier key, or 0 if it had none or the cluster can't keep it."""
@@ -289,16 +293,17 @@ class Reverting:
     def _write_part(self, waiter: Waiter, part: list[Deviation], size: int, seconds: float) -> Steps[None]:
         """Write some differences with one command. If others have changed any of the keys since the comparison, write
         again unconditionally, but skip the keys that have a lease by now."""
-        checks = [(each.key, each.now) for each in part]
-        series = self._past.coordination.queues.series
+        checks = [(each.key, each.now) for each in part]  # `now` is the revision that the comparison saw
+        # A key that ends in a number may be an entry of a stream or queue, which must exist before it is written.
+        past_series = self._past.coordination.queues.series
         numbered_keys = canonical_keys([each.key for each in part if each.then and each.key[-DIGITS:].isdigit()])
         for prefix in dict.fromkeys(key[:-DIGITS] for key in numbered_keys if type(key) is str):
-            if prefix in series:  # the stream or queue may have been destroyed since
-                yield from ensure_stream_or_queue(waiter, prefix, series[prefix].jobs, seconds)
+            if prefix in past_series:  # the stream or queue may have been destroyed since
+                yield from ensure_stream_or_queue(waiter, prefix, past_series[prefix].jobs, seconds)
         while part:
             writes = [write for each in part for write in self._writes(waiter, each)]
             changed = yield from waiter.write(Prepared(cmd.Transact(checks, writes), size), seconds)
-            if not isinstance(changed, list):
+            if not isinstance(changed, list):  # a list has the keys whose checks failed
                 return
             # Others have written these keys meanwhile, and may have given them a lease.
             rows = (yield from asking(waiter, Find(changed), seconds)).rows

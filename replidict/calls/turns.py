@@ -82,11 +82,15 @@ class Line:
         self._wake_first()
 
     def begin_turn(self, waiter: Waiter) -> bool:
-        """Begin the turn of a call if it is due, and return whether it was. If not, the call is woken when it should
-        try again. Raises `ReplidictError` if the lock is refused."""
+        """Let a call use the lock if it is first in line and the lock is held. Returns whether it may.
+
+        The lock is requested if necessary, and the call is woken when it should try again. Raises `ReplidictError` if
+        the lock is refused.
+        """
         if self._waiters[:1] != [waiter]:
             return False
-        if self._turns and self._turns >= self._max_turns:  # the last turn has ended without any writes
+        # After `_max_turns`, other processes get the lock. `before_writes` releases it, unless nothing was written.
+        if self._turns and self._turns >= self._max_turns:
             self._release()
         request = self._request
         if request is None or request.over:
@@ -94,7 +98,7 @@ class Line:
             return False
         if request.state is not HELD:
             return False
-        if not self._turns:
+        if not self._turns:  # the lock has just been granted
             self._max_turns = ROUNDS * len(self._waiters)
         self._turns += 1
         return True
@@ -171,9 +175,10 @@ class Turns:
         first, or a lock is refused. The call then runs without the locks."""
         now = self._copy.clock()
         until = now + (self._deadline - now) / 2
+        # Have the node's thread release the locks at the deadline, in case the transaction's body hangs.
         self._copy.locks.checks[self._leave_if_late] = None
         try:
-            for name in sorted(self.wanted):
+            for name in sorted(self.wanted):  # a fixed order prevents deadlocks
                 if not (yield from self._await_turn(name, until)):
                     return False
         except ReplidictError:  # if the dict can't be written to either, the commit says so

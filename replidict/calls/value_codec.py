@@ -194,6 +194,8 @@ class TypedCodec(ValueCodec):
         keep_unknown: bool | None,
         reads: RecentReads,
     ) -> None:
+        """`entries` is the full prefix if the view is a queue or a stream. `reads` remembers the values that were read
+        without some of their stored fields. `exact` and `keep_unknown` are as for `ReplicatedDict.sub`."""
         super().__init__(codec, keyspace.options, exact, keep_unknown, reads)
         self._converter = converter
         self._keyspace = keyspace
@@ -221,9 +223,11 @@ class TypedCodec(ValueCodec):
 
     @override
     def encode(self, value: object, key: object = _NO_KEY) -> bytes:
+        """Encode a value, and read it back as a check. A field that doesn't survive causes a warning by default, and is
+        stored as it is or refused with `exact=True`."""
         try:
-            trip = self._trips.exact(value) if self._exact else self._trips.usual(value)
-            harmful_changes = self._trips.harm(trip) if trip.found and self._exact is None else ()
+            round_trip = self._trips.exact(value) if self._exact else self._trips.usual(value)
+            harmful_changes = self._trips.harm(round_trip) if round_trip.found and self._exact is None else ()
         except (Mismatch, EncodingError) as error:
             raise self._refusal(key, error) from error
         for each in harmful_changes:
@@ -233,11 +237,14 @@ class TypedCodec(ValueCodec):
                 f"{each.described()}. Pass exact=True with type= to store the field's own value or refuse the write, "
                 "or exact=False to accept this",
             )
-        return self.over(None, trip.encoded, key, value) if key is _NO_KEY else trip.encoded
+        # A value without a key, such as a job, replaces nothing. So its caller won't call `over` for the warnings.
+        return self.over(None, round_trip.encoded, key, value) if key is _NO_KEY else round_trip.encoded
 
     @override
     def encode_pairs(self, pairs: Iterable[tuple[Any, Any]]) -> list[tuple[bytes, bytes]]:
-        whole = self._keyspace.whole
+        """Encode many values and their full keys. By default, warn if a write would drop stored fields that the type
+        doesn't know."""
+        whole = self._keyspace.whole  # the keys already have the view's prefix
         codec = self.for_view(whole)
         encoded = []
         for key, value in pairs:
@@ -245,23 +252,28 @@ class TypedCodec(ValueCodec):
             data = codec.encode(value, key)
             encoded.append((encoded_key, data))
             if self.warns_of_unknown:
-                codec.over(whole.peek(key), data, key, value)
+                codec.over(whole.peek(key), data, key, value)  # called only for its warning
         return encoded
 
     @override
     def over(self, present: bytes | None, data: bytes, key: object, value: object) -> bytes:
+        """Return what to store when `value`, encoded as `data`, replaces the encoded value `present`.
+
+        Stored fields that the type doesn't know are kept, or dropped with or without a warning, as `keep_unknown` says.
+        There is also a warning if `value` was copied from another record, and lacks its unknown fields.
+        """
         if self._keep_unknown is False:
             return data
         if present is not None and present != data:
             data = self._merge(present, data, key)
-        if self._reads.is_empty:
+        if self._reads.is_empty:  # no value with unknown fields has been read, so none can have been copied
             return data
         full_key = key if key is _NO_KEY else self._keyspace.full_key(key)
-        with suppress(DecodingError):  # as in `_merge`
-            for owner, name, source in self._reads.lost(full_key, value, present, data, self.codec.decode):
+        with suppress(DecodingError):  # a value that can't be decoded may still be overwritten
+            for owner_class, name, source_key in self._reads.lost(full_key, value, present, data, self.codec.decode):
                 self._keyspace.warned.once(
-                    ("keep_unknown", owner, name),
-                    f"the value for {self._where(key)} lacks the field {brief(name)} of the record {brief(source)} "
+                    ("keep_unknown", owner_class, name),
+                    f"the value for {self._where(key)} lacks the field {brief(name)} of the record {brief(source_key)} "
                     f"from which it seems to be copied, because {self._converter.name} doesn't know that field. "
                     "keep_unknown=True keeps it only if you overwrite the record in place. To move or copy the data, "
                     "use a view with type=Any. To drop the field, write through a view with keep_unknown=False",

@@ -222,18 +222,19 @@ class Endpoints:
         condition = condition_of(request)
         await catch_up(self._aio, *reading)
         entry = await self._values.stored.aio.versioned(key, timeout=reading.timeout)
-        await caller_of(request).check_valid()
-        caller_of(request).check_room()
+        await caller_of(request).check_valid()  # the token may have been revoked during the wait
+        caller_of(request).check_room()  # refuse a token whose clients have too many unread responses
         if condition is not None and not condition.holds(None if entry is None else entry.revision):
-            if not condition.negated or entry is None:
+            if not condition.negated or entry is None:  # `negated` means If-None-Match
                 raise _precondition_failed(key, condition)
             return Response(status_code=304, headers=_headers(entry.revision))
         if entry is None:
             raise _key_absent(key)
         data = entry.value
         values = self._values
-        untrusted = caller_of(request).untrusted
-        body, content_type = await values.convert([data], lambda: body_of(values.decode(key, data), untrusted))
+        # If there are access tokens, refuse a huge int, because converting it to digits would pause the node.
+        limits_int_size = caller_of(request).untrusted
+        body, content_type = await values.convert([data], lambda: body_of(values.decode(key, data), limits_int_size))
         caller_of(request).check_room()
         ttl_header = {} if entry.ttl is None else {"Expires-In": f"{entry.ttl:.3f}"}
         return Response(body, headers=_headers(entry.revision) | ttl_header | {"Content-Type": content_type})
@@ -270,12 +271,13 @@ class Endpoints:
         return Response(status_code=201 if created else 204, headers={"ETag": f'"{revision}"'})
 
     async def _delete(self, request: Request, key: str) -> Response:
+        """Delete a key. With `If-Match`, delete it only if it has that revision."""
         timeout = timeout_of(parameters_of(request, {"timeout"}))
         condition = condition_of(request)
         if condition is None:
             if not await _written(self._aio.delete(key, timeout=timeout)):
                 raise _key_absent(key)
-        elif condition.negated or not condition.tags:
+        elif condition.negated or not condition.tags:  # If-None-Match, or If-Match: *
             raise Problem("conditional-delete", "send If-Match with the ETag that a GET of this key returned")
         else:
             expected = condition.revision
@@ -284,6 +286,7 @@ class Endpoints:
         return Response(status_code=204)
 
     async def _increment(self, request: Request, key: str) -> Response:
+        """Answer a POST: add the parameter `increment` to the key's number, and return the sum."""
         parameters = parameters_of(request, {"timeout", "increment", "default"})
         if "increment" not in parameters:
             raise Problem("bad-argument", "POST increments a number, and needs a parameter such as increment=1")
@@ -311,7 +314,7 @@ class Endpoints:
         return JSONResponse({"revision": revision})
 
     async def list(self, request: Request) -> Response:
-        """GET /kv."""
+        """GET /kv: return one page of the keys that the caller may read."""
         parameters = parameters_of(request, _READING | {"prefix", "limit", "after"})
         reading = reading_of(parameters)
         limit = limit_of(parameters)
@@ -320,8 +323,8 @@ class Endpoints:
         after = parameters.get("after")
         await catch_up(self._aio, *reading)
         body = await self._listing.run(lambda: self._page(prefixes, after, limit), reading.timeout)
-        await caller.check_valid()
-        caller.check_room()
+        await caller.check_valid()  # the token may have been revoked during the wait
+        caller.check_room()  # refuse a token whose clients have too many unread responses
         return Response(body, media_type="application/json")
 
     def _page(self, prefixes: Sequence[str], after: str | None, limit: int) -> bytes:

@@ -286,6 +286,7 @@ class LimitedConnection(H11Protocol):
         if self._responding:
             self._reset()  # the client would mistake an error response for part of the current one
             return
+        # If the application is handling a request, tell it that the client is gone, so that it sends no response.
         if self.cycle is not None and not self._answered:
             self.cycle.disconnected = True
             self.cycle.message_event.set()
@@ -303,4 +304,4 @@ class LimitedConnection(H11Protocol):
         except OSError:  # the client has disconnected
             self.transport.abort()
             return
-        self.flow.resume_reading()
+        self.flow.resume_reading()  # closing a socket with unread data would reset it, and could lose the response

@@ -73,6 +73,8 @@ class Bodies:
                     f"the body did not come within {SECONDS:g} s",
                     {"Connection": "close"},
                 ) from None
+            # Parsed JSON takes more memory than its text, so reserve more for a token's body. The cap of a quarter of
+            # the total lets one body always fit.
             if is_json and token_id is not None:
                 parsed_size = min(PARSED * held_bytes, self._room // 4)
                 held_bytes += self._take(token_id, parsed_size - held_bytes)

@@ -39,7 +39,8 @@ class LargestPrefixes:
         """The Unix time at which `found` was last known to be right, or None before the first count."""
 
     def refresh(self) -> None:
-        """Count again if the dict has changed, and the pause is over. Only one thread at a time may call this."""
+        """Find the largest prefixes again if the dict has changed. That goes through all keys, so after each count
+        there is a pause of `PAUSE_FACTOR` times its duration. Only one thread at a time may call this."""
         status = self._dict.status()
         began = clock()
         now = time.time()
@@ -53,7 +54,7 @@ class LargestPrefixes:
                 self._next_count_at = clock() + PAUSE_FACTOR * (clock() - began)
             self._counted_state = state
             self.dict_bytes = status.dict_bytes
-        self.as_of = now
+        self.as_of = now  # the result is current, even if nothing had to be counted
 
 
 def prefix_rows(usages: Iterable[Usage], quotas: Iterable[Quota], sees: Callable[[str], bool]) -> list[dict[str, Any]]:

@@ -383,7 +383,7 @@ def json_of(value: Any, untrusted: bool) -> str:
 
 def body_of(value: Any, untrusted: bool) -> tuple[bytes, str]:
     """Return the response body for a value, and its content type. Raises `Problem` if the value is neither text nor
-    bytes, and JSON can't represent it."""
+    bytes, and JSON can't represent it. With `untrusted`, a huge int is refused too, because it is slow to convert."""
     if type(value) is str:
         try:
             return value.encode(), TEXT

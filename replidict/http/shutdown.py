@@ -64,15 +64,17 @@ class ShutdownDeadline:
 
     def _watch(self) -> None:
         """In a thread, wait for a stop signal, and end the process if the shutdown then misses its deadline."""
+        # Python writes the number of each signal to this socket, as one byte (see `signal.set_wakeup_fd`).
         with self._receiver:
-            while (number := self._receiver.recv(1)) and number[0] not in self._signals:
+            while (signal_byte := self._receiver.recv(1)) and signal_byte[0] not in self._signals:
                 pass
-        if not self._closed.wait(SHUTDOWN_SECONDS):
+        if not self._closed.wait(SHUTDOWN_SECONDS):  # the node was not closed in time
             # Use neither `logging` nor `sys.stderr`: a blocked thread may hold their locks.
             line = f"{self._name}: the shutdown has not finished within {SHUTDOWN_SECONDS:g} s: exiting at once\n"
+            # The write itself may block, for instance on a full pipe, so it gets its own thread.
             writer = threading.Thread(target=os.write, args=(2, line.encode(errors="replace")), daemon=True)
             writer.start()
             writer.join(LAST_LINE_SECONDS)
             os._exit(FORCED)
-        if not self._left.wait(LAST_LINE_SECONDS):
+        if not self._left.wait(LAST_LINE_SECONDS):  # the node is closed, but the last log lines block the main thread
             os._exit(self._status)

@@ -135,13 +135,14 @@ class Watches:
         return EventStream(self._events(watch, caller), partial(self._streams.give_back, caller.token_id))
 
     async def _next_event(self, watch: Watch[str, Any], caller: Caller, seconds: float) -> str | None:
-        """Return the event for the next change, or None after `seconds`. The token is checked meanwhile."""
+        """Return the event for the next change, or None after `seconds`. Meanwhile, check regularly that the caller's
+        token is still valid."""
         deadline = time.monotonic() + seconds
         while True:
             change = await watch.next(seconds if caller.token_id is None else min(seconds, CHECK_SECONDS))
             await caller.check_valid()
             if change is not None:
-                caller.check_room()
+                caller.check_room()  # refuse a token whose clients have too many unread responses
                 encoded = (
                     data for event in change.events for data in (event.value, event.previous) if data is not None
                 )
@@ -191,12 +192,15 @@ def _change_as_json(change: Change[str, bytes], decode: Callable[[object, bytes]
 def _value_as_json(
     data: bytes | None, decode: Callable[[object, bytes], Any], untrusted: bool, fields: dict[str, object]
 ) -> Json:
-    """Return a stored value as JSON. If that is impossible, return null and add the reason to `fields`. Unless
-    `untrusted` is set, a `DecodingError` is raised instead, which ends the stream."""
+    """Decode a stored value, and return it as JSON for the event whose other members are `fields`.
+
+    If that is impossible, return null, and set `fields["unshown"]` to the reason. But a `DecodingError` is raised,
+    unless `untrusted` says that the holder of an access token may have stored or requested the value.
+    """
     try:
         value = None if data is None else decode(fields["key"], data)
     except DecodingError as error:
-        if not untrusted:
+        if not untrusted:  # the error ends the stream, which a token's holder must not be able to cause
             raise
         fields["unshown"] = str(error)
         return Json("null")
@@ -342,16 +346,17 @@ class Live:
                 task.cancel()
 
     async def _events(self, caller: Caller) -> AsyncGenerator[str]:
+        """Yield an event for each new state of the status page, until the caller's token ends or the node stops."""
         try:
             while True:
-                page = await asyncio.shield(self._next_page)
+                page = await asyncio.shield(self._next_page)  # all streams share this future, so none may cancel it
                 await caller.check_valid()
-                if page is not None:
+                if page is not None:  # None until the node has been described once
                     yield page.event_for(caller)
         except AccessDenied as error:
             yield _denied_event(error)
         except ReplidictError:  # the token can't be checked
-            yield ": this node has stopped\n\n"
+            yield ": this node has stopped\n\n"  # a line that begins with a colon is a comment
 
     async def _poll_members(self, members_polled: asyncio.Event) -> None:
         while True:

@@ -173,6 +173,7 @@ class Cluster:
                 return
 
     def _open(self, i: int) -> Dict:
+        """Open the dict of node `i`, and make its node use the cluster's `clock`, which a test can advance."""
         address = self._addresses[i]
         d = Dict(
             self._directory / f"node{i}",

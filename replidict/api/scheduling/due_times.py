@@ -68,7 +68,7 @@ class DueTimes:
         """Return the last due time that is later than `after` and not later than `until`, or None if there is none.
         This is a binary search, so years of missed times take only a few dozen steps."""
         latest_due = None
-        limit = until
+        limit = until  # the result can't be later than this
         while (next_due := self.after(latest_due or after)) <= until:
             middle = next_due + (limit - next_due) / 2
             after_middle = self.after(middle)

@@ -59,6 +59,8 @@ class Converter:
     """Converts the values of one type. Thread-safe. The methods raise `Mismatch`."""
 
     def __init__(self, annotation: Any) -> None:
+        """Choose the first library that can convert the type: msgspec, pydantic, or both together. Raises `TypeError`
+        if none can."""
         self.annotation = annotation
         self.name = annotation.__name__ if isinstance(annotation, type) else _short_name(annotation)
         try:
@@ -77,6 +79,7 @@ class Converter:
                 return
             except (TypeError, NameError) as error:
                 reasons.append(str(error))
+        # No library can. If a class in the type has a known remedy, name that instead of the libraries' reasons.
         for kind in parts:
             if isinstance(kind, type) and (conversion := conversion_of(kind)) is not None:
                 raise TypeError(f"type={self.name} is not supported, because of {kind.__name__}: {conversion}")

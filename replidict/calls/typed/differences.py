@@ -57,7 +57,7 @@ def differences(value: Any, back: Any, is_default: bool = False) -> list[Differe
         return []
     fields = fields_of(value)
     back_fields = fields_of(back)
-    if fields is not None and back_fields is not None:
+    if fields is not None and back_fields is not None:  # both have named fields, as dataclasses and models do
         if _is_same_class(kind, back_kind):
             return _of_fields(value, back, fields, back_fields)
     elif fields is None and back_fields is None:
@@ -69,6 +69,7 @@ def differences(value: Any, back: Any, is_default: bool = False) -> list[Differe
             return _of_object(value, back)
         if value == back:  # for instance, 1 in a float field
             return []
+    # The value has come back as another class. Within a default, that is only pydantic's late conversion.
     return [_CHANGED if is_default and fields is None else _other_class(kind, back_kind)]
 
 
@@ -98,14 +99,16 @@ def _within(step: str, found: list[Difference]) -> list[Difference]:
 
 
 def _of_fields(value: Any, back: Any, fields: dict[str, Any], back_fields: dict[str, Any]) -> list[Difference]:
-    """Compare two objects of the same class, whose fields are `fields` and `back_fields`."""
+    """Compare an object with `back`, the object of the same class that a reader gets. `fields` and `back_fields` are
+    their fields, by name."""
     kind: Any = type(value)
-    set_fields = getattr(value, "__pydantic_fields_set__", fields)
+    explicit_fields = getattr(value, "__pydantic_fields_set__", fields)
     by_field = {}
+    # Compare the fields that the object has.
     for name, field in fields.items():
         if name not in back_fields:
             by_field[name] = [_LOST]
-        elif different := differences(field, back_fields[name], name not in set_fields):
+        elif different := differences(field, back_fields[name], name not in explicit_fields):
             was_read = name in getattr(back, "__pydantic_fields_set__", back_fields)
             if was_read and not _is_reset(kind, name, field, back_fields[name]):
                 by_field[name] = different
@@ -113,6 +116,7 @@ def _of_fields(value: Any, back: Any, fields: dict[str, Any], back_fields: dict[
                 by_field[name] = [*(each for each in different if each.kind == "class"), _LOST]
     if len(back_fields) > len(fields) and not is_model(kind):  # a field that was unset has got its default
         by_field |= {name: [_LOST] for name in back_fields if name not in fields}
+    # Then look for losses that this comparison can't show. SQLModel doesn't store its relationships.
     for name in getattr(kind, "__sqlmodel_relationships__", ()):
         if vars(value).get(name):  # it has been set or loaded
             by_field[name] = [_LOST]
@@ -126,6 +130,7 @@ def _of_fields(value: Any, back: Any, fields: dict[str, Any], back_fields: dict[
         back_field = back_fields.get(name)
         if fields.get(name) != back_field and back_field == back_field:  # NaN, which is unequal to itself, may pass
             by_field[name] = [Difference("class", "a field with init=False would lose its value")]
+    # Add the field's name to each path, and record the innermost class that contains each difference.
     return [
         each if each.owner else each._replace(owner=kind, field=name)
         for name, different in by_field.items()
@@ -169,7 +174,7 @@ def _of_mapping(value: Mapping[Any, Any], back: Mapping[Any, Any], is_default: b
 
 
 def _of_items(value: Any, back: Any, is_default: bool) -> list[Difference]:
-    """Compare two sequences or sets."""
+    """Compare a sequence or set with `back`, which is what a reader gets. See `differences` for `is_default`."""
     kinds = list(map(type, value))
     back_kinds = list(map(type, back))
     result = []
@@ -189,15 +194,17 @@ def _of_items(value: Any, back: Any, is_default: bool) -> list[Difference]:
 
 
 def _of_set(value: Any, back: Any) -> list[Difference]:
-    """Compare two sets, up to the first item that has no match."""
+    """Compare a set with `back`, the set that a reader gets. Stops at the first item that doesn't come back
+    unchanged."""
     if not (isinstance(value, Set) and isinstance(back, Set) and len(value) == len(back)):
         return [_CHANGED]
-    back_items = {item: item for item in back}
+    equal_item_in_back = {item: item for item in back}
     result = []
-    unmatched = [item for item in back if item not in value]  # such as NaN, or objects that are compared by identity
+    only_in_back = [item for item in back if item not in value]  # such as NaN, or objects that are compared by identity
     for item in value:
-        candidates = [back_items[item]] if item in back_items else unmatched
-        if all(differences(item, other) for other in candidates):
+        candidates = [equal_item_in_back[item]] if item in equal_item_in_back else only_in_back
+        if all(differences(item, other) for other in candidates):  # no candidate is the same as this item
+            # The details are known only if a single candidate can be this item. `_of_items` has checked the classes.
             different = differences(item, candidates[0]) if len(candidates) == 1 else []
             result += [each for each in different if each.kind != "class"] or [_CHANGED]
             break

@@ -103,6 +103,7 @@ def _known_content(value: Any, data: Any) -> Hashable:
     return kind, frozenset(
         (name, _known_content(part, stored))
         for name, part, stored, default in fields
+        # Leave out a field that has its default. That of a factory is assumed to be an empty list or dict.
         if not (stored in ([], {}) if default is FACTORY else type(stored) is type(default) and stored == default)
     )
 

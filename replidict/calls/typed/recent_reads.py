@@ -55,61 +55,75 @@ class RecentReads:
         return not (self._newer or self._older)
 
     def note(self, key: Hashable, value: Any, stored: Any, size: int) -> None:
-        """Remember the objects in a value that lack some of their stored fields. The value was read from the full key
-        `key`. Its plain data is `stored`, which has `size` encoded bytes."""
+        """Remember the objects in a value whose classes don't know all of their stored fields, so that `lost` can
+        notice a write that drops those fields.
+
+        The value was read from the full key `key`. Its plain data is `stored`, which has `size` encoded bytes.
+        """
         incomplete = [] if _is_flat_and_complete(value, stored) else list(incomplete_objects(value, stored))
-        if not incomplete:
+        if not incomplete:  # forget the previous read of this key
             self._newer.pop((key,), None)
             self._older.pop((key,), None)
             return
-        if self._size > KEPT_BYTES:
+        if self._size > KEPT_BYTES:  # limit the memory: drop the older half of the cache
             self._older = self._newer
             self._newer = {}
             self._size = 0
         self._size += size + OBJECT_BYTES * len(incomplete)
-        for owner, data, fields in reversed(incomplete):  # the key then refers to the outermost object
-            field_ids = set(map(id, _children(owner)))
-            marks = {id(each): each for each in _children(data) if id(each) in field_ids and _is_mark(each)}
+        for instance, record, unknown_fields in reversed(incomplete):  # the outermost object comes last, and wins
+            field_ids = set(map(id, _children(instance)))
+            # A copy of the instance will share these field values with it, and can be recognized by their ids.
+            unique_values = {id(each): each for each in _children(record) if id(each) in field_ids and _is_mark(each)}
             # A validator may have moved the data to a field that the class knows.
-            if unknown := [(name, field) for name, field in fields if id(field) not in marks]:
-                index_keys = [(key,), type(owner), id(owner), *marks]
-                self._newer.update(dict.fromkeys(index_keys, _Read(key, owner, marks, unknown)))
+            if unknown := [(name, field) for name, field in unknown_fields if id(field) not in unique_values]:
+                # A later write may find this read by its key, by its class, or by the id of the instance or a field.
+                index_keys = [(key,), type(instance), id(instance), *unique_values]
+                self._newer.update(dict.fromkeys(index_keys, _Read(key, instance, unique_values, unknown)))
 
     def lost(
         self, key: Hashable, value: Any, present: bytes | None, data: bytes, decode: Callable[[bytes], Any]
     ) -> Iterator[tuple[type, Any, Hashable]]:
-        """Yield the class, the name and the original key of each field that is lost if a value is stored as `data`
-        under a full key, in place of `present`."""
+        """Yield the unknown fields that a write loses because its value is a copy of objects that were read without
+        them. Each result has the object's class, the field's name, and the key from which it was read.
+
+        `value`, encoded as `data`, is about to replace the encoded value `present` under the full key `key`.
+        """
         if not (reads := self._origins(key, value, present is None)):
             return
+        # Several objects may have the same field with the same content, so count how often each occurs. A field is lost
+        # if the new data has it less often than it was read.
         new_counts = _count_fields(decode(data))
         old_counts = _count_fields(decode(present)) if present is not None else None
         read_counts = Counter[tuple[Any, str]]()
         for read in reads:
             for name, field in read.unknown:
-                pair = (name, repr(field))
-                read_counts[pair] += 1
-                was_already_gone = old_counts is not None and read.key == key and old_counts[pair] < read_counts[pair]
-                if new_counts[pair] < read_counts[pair] and not was_already_gone:
+                entry = (name, repr(field))
+                read_counts[entry] += 1
+                # If another write has removed the field since the read, this write is not to blame.
+                was_already_gone = old_counts is not None and read.key == key and old_counts[entry] < read_counts[entry]
+                if new_counts[entry] < read_counts[entry] and not was_already_gone:
                     yield type(read.owner), name, read.key
 
     def _find(self, clue: Any) -> _Read | None:
         return self._newer.get(clue) or self._older.get(clue)
 
     def _origins(self, key: Hashable, value: Any, is_absent: bool) -> list[_Read]:
-        """Return the reads from which the parts of a value seem to be copied. A part matches a read if it is the same
-        object, or shares half of its marks (see `_is_mark`). If none does and the key is absent, try the last read of
-        that key, and then a similar object of the same class."""
+        """Return the remembered reads from which the parts of a value seem to be copied. `is_absent` says whether the
+        key to be written is absent from the dict."""
         origins = {}
+        # Find the parts that are objects that were read, or shallow copies of them. A copy has the same class, and
+        # shares at least half of the field values that are unique to that read (`marks`).
         for part in _walk(value):
             field_ids = set(map(id, _children(part)))
             for read in filter(None, map(self._find, [id(part), *field_ids])):
-                shares_marks = 2 * len(field_ids & read.marks.keys()) >= len(read.marks) > 0
-                is_copy = type(part) is type(read.owner) and shares_marks
+                shares_fields = 2 * len(field_ids & read.marks.keys()) >= len(read.marks) > 0
+                is_copy = type(part) is type(read.owner) and shares_fields
                 if part is read.owner or is_copy:
                     origins[id(read)] = read
         if origins or not is_absent:
             return list(origins.values())
+        # A deep copy shares nothing. So for an absent key, assume that the value was last read from this key, as with
+        # `pop`, or else that it is a copy of a similar object of the same class.
         if (last_read := self._find((key,))) is not None:
             return [last_read]
         return [

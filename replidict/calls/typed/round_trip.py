@@ -74,10 +74,13 @@ class RoundTrips:
         return Trip(value, data, encoded, back, found)
 
     def _best(self, value: Any) -> Trip:
-        """Store a value with its class's serializers, but bypass them for the parts that they change."""
+        """Encode a value so that it is read back with as few changes as possible: use its class's serializers, but
+        bypass them for the parts that they change. Returns the encoded data with its remaining differences
+        (`found`)."""
         try:
             trip = self.usual(value)
         except (Mismatch, EncodingError):  # the class may be unable to read what its serializers return
+            # Try without any serializer; if that fails too, raise the first error.
             with suppress(Mismatch, EncodingError):
                 return self._trip(value, self._converter.dump_own(value))
             raise

@@ -224,14 +224,18 @@ class Network:
     def _probe(
         self, connection: SimulatedConnection, caller: str, transport: SimulatedTransport | None, rounds: int
     ) -> None:
-        """Finish one round of `probe`, unless the caller's process has ended since it began."""
+        """Finish one check of whether the process at the other end of a closed connection still exists.
+
+        If its machine refuses the connection, `caller` is told. If the process is alive, up to `rounds` more checks
+        follow. `transport` is the one that `caller` had when the check began.
+        """
         called = connection.other(caller)
-        if transport is None or self._transports.get(caller) is not transport:
+        if transport is None or self._transports.get(caller) is not transport:  # the caller's process has ended since
             return
-        refusing = self.refusing[frozenset(connection.ends)]
-        if not refusing and (self.blocked[caller, called] or self.blocked[called, caller]):
+        is_refused = self.refusing[frozenset(connection.ends)]
+        if not is_refused and (self.blocked[caller, called] or self.blocked[called, caller]):
             return  # no answer
-        if refusing or (self.ends[called].powered and not self.ends[called].alive):
+        if is_refused or (self.ends[called].powered and not self.ends[called].alive):
             self.trace.note("network", "refused", f"{caller} probes {called}")
             self.ends[caller].receive(("refused", connection, b""))
         elif self.ends[called].alive and rounds:
@@ -303,7 +307,7 @@ class Network:
         if end.alive:
             end.receive((kind, connection, b""))
         peer = connection.peers.get(address) or connection.other(address)
-        if connection.opened:
+        if connection.opened:  # reconnect at once, or after a short random delay
             self.call(address, peer, self.rng.choice((0.0, 0.2, 0.5)) * self.rng.random())
         elif not self._is_call_due(address, peer):  # a failed handshake doesn't postpone this end's own call
             self._call_again(address, peer)
