@@ -323,14 +323,16 @@ def _pages(
             try:
                 for part in client.stream(request_type, prefix, after, page_size, linearizable):
                     entries = part.entries if values else [msg.EncodedEntry(key, None) for key in part.keys]
+                    # A key that was deleted during the listing has no value. It still counts towards the page.
                     yield from (entry for entry in entries if entry.value is not None or not values)
                     count += len(entries)
                     after = entries[-1].key
             except ReplidictError:
+                # Continue on a new connection only if this one was lost after it had delivered something.
                 if not client.lost or not count:
                     raise
             else:
-                if count < page_size:
+                if count < page_size:  # this was the last page
                     return
         if remaining is not None:
             remaining -= count

@@ -238,18 +238,20 @@ def _supervise(group: ProcessGroup, held: Held, ttl: float, signals: SimpleQueue
     """
     if sys.platform == "win32":
         raise NotImplementedError
-    was_terminated = False
-    was_told_to_stop = False
+    was_terminated = False  # whether the command got SIGTERM because a renewal was late
+    was_told_to_stop = False  # whether this process has received a signal to stop
     leftover_signals: Iterator[int] | None = None
     last_seen_running = clock()
     while True:
         held.check()
+        # Look at the command, and move the time at which the watchdog kills it unless the lock is renewed again.
         exit_status = group.poll()
         group.follow_stop(partial(is_held, held))
         last_renewal = renewed_at(held)
         group.kill_at(last_renewal + KILL_AT * ttl)
         if exit_status is None:
             last_seen_running = clock()
+        # After a SIGTERM, the command's descendants get `CLEAN_UP_SECONDS` to end by themselves.
         if exit_status is not None and (clock() >= last_seen_running + CLEAN_UP_SECONDS or not group.is_terminating()):
             # The command has ended. Signal the processes that it has left behind, until there are none.
             ended_normally = exit_status >= 0 and not (was_terminated or was_told_to_stop)
@@ -259,6 +261,8 @@ def _supervise(group: ProcessGroup, held: Held, ttl: float, signals: SimpleQueue
                 break
         elif not was_terminated and clock() >= last_renewal + TERMINATE_AT * ttl:
             was_terminated = group.terminate()
+
+        # Wait briefly for a signal, and pass it on. SIGCHLD only wakes this loop.
         with suppress(Empty):
             received = signal.Signals(signals.get(timeout=min(POLL_SECONDS, ttl / 50)))
             was_told_to_stop |= received.name in STOPPING

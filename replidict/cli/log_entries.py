@@ -72,14 +72,15 @@ def _conditions(transaction: cmd.Transact) -> list[str]:
     for key, revision in transaction.checks:
         state = "absent" if revision is None else f"at revision {revision}"
         conditions.append(f"{_field('key', key)} {state}")
-    if transaction.whole is not None:
+    if transaction.whole is not None:  # it has read the whole dict
         conditions.append(f"all at revision {transaction.whole}")
     if isinstance(transaction, cmd.TransactUnder):
-        for keys, count, newest in transaction.ranges:
-            start = f" from {literal(keys.first)}" if keys.first else ""
-            end = "" if keys.behind is None else f" before {literal(keys.behind)}"
-            where = f"under {literal(keys.prefix)}{start}{end}"
-            conditions.append(f"{count} {noun_for(count, 'key')} {where} up to revision {newest}")
+        # It has read ranges of keys. Each must still have as many keys, and the same highest revision.
+        for key_range, count, highest_revision in transaction.ranges:
+            start = f" from {literal(key_range.first)}" if key_range.first else ""
+            end = "" if key_range.behind is None else f" before {literal(key_range.behind)}"
+            where = f"under {literal(key_range.prefix)}{start}{end}"
+            conditions.append(f"{count} {noun_for(count, 'key')} {where} up to revision {highest_revision}")
     return conditions
 
 

@@ -166,19 +166,21 @@ class ProcessGroup:
         return self._status
 
     def follow_stop(self, may_continue: Callable[[], bool]) -> None:
-        """If `poll` has found the command stopped, give it the terminal or stop this process too. Then
-        let the command continue, provided that `may_continue` returns True."""
+        """Do the shell's job control for the command, if `poll` has found it stopped by Ctrl-Z, or for using the
+        terminal from the background. Afterwards, let it continue, provided that `may_continue` returns True."""
         stop_signal = self._stopped_by
         self._stopped_by = None
         if stop_signal is None or stop_signal not in (signal.SIGTSTP, *FOR_TERMINAL):
             return
         had_terminal = self._take_terminal_back()
+        # After Ctrl-Z, or if the whole job is in the background, stop this process too, so that the shell notices.
         if stop_signal == signal.SIGTSTP or not self._is_foreground(os.getpgrp()):
             self.send(signal.SIGSTOP)  # some processes of the group may ignore the first signal
             handler = signal.signal(stop_signal, signal.SIG_DFL)
-            # If the terminal sent the signal, it was meant for the shell's whole job.
+            # If the terminal sent the signal, it was meant for the shell's whole job, for which the pid 0 stands.
             os.kill(0 if had_terminal or stop_signal in FOR_TERMINAL else os.getpid(), stop_signal)
             signal.signal(stop_signal, handler)  # this runs once the shell has continued the job
+        # If the job is in the foreground now, a command that had the terminal or wants it gets it.
         if (had_terminal or stop_signal in FOR_TERMINAL) and self._is_foreground(os.getpgrp()):
             give_terminal(self._command_pid)
         if may_continue():
@@ -195,15 +197,16 @@ class ProcessGroup:
     def _end(self) -> None:
         """Have the watchdog kill what is left of the command. If the watchdog has died, do that here."""
         if self._spares_daemons:
+            # Daemons must survive, but the watchdog would kill them. So kill the other processes here, and then it.
             self.send_to_all(signal.SIGKILL, daemons=False)
             self._watchdog.kill()
-        self._orders.close()
-        self._watchdog.send_signal(signal.SIGCONT)
+        self._orders.close()  # the end of this pipe tells the watchdog to kill the command
+        self._watchdog.send_signal(signal.SIGCONT)  # in case it was stopped
         try:
             self._watchdog.wait(NOTICE_AFTER)
         except subprocess.TimeoutExpired:
             click.echo("Waiting for processes of the command that can't be killed, such as another user's", err=True)
-        if self._watchdog.wait() and not self._spares_daemons:  # it has not finished its work
+        if self._watchdog.wait() and not self._spares_daemons:  # a status other than 0: it has not finished
             self.send(signal.SIGKILL)
             if self._can_list_descendants:
                 kill_descendants(self._other_children)

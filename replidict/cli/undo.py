@@ -126,14 +126,15 @@ class _Listing:
         return key_history.gaps
 
     def _add(self, version: StoredVersion) -> None:
-        """Write one change to the temporary file: as the final JSON, or as a row for `_rows`."""
+        """Write one change to the temporary file: as the final JSON, or as a table row for `_rows`. A listing of a
+        prefix (`_of_keys`) shows the key that has changed, and a listing of one key shows its value."""
         self.last = version
-        key, revision, seconds, kind, data, _ = version
+        key, revision, written_at, kind, encoded_value, _ = version
         key_or_value: object = decode_key(key)
         if not self._of_keys:
-            key_or_value = None if data is None else self._decode(key_or_value, data)
+            key_or_value = None if encoded_value is None else self._decode(key_or_value, encoded_value)
         if self._as_json:
-            iso_time = None if seconds is None else dt.datetime.fromtimestamp(seconds, dt.UTC).isoformat()
+            iso_time = None if written_at is None else dt.datetime.fromtimestamp(written_at, dt.UTC).isoformat()
             fields = {"revision": revision, "time": iso_time, "kind": kind}
             line = to_json(fields | {"key" if self._of_keys else "value": for_scripts(key_or_value)})
         else:
@@ -142,7 +143,7 @@ class _Listing:
                 text = shown(key_or_value)
             elif kind == "set":
                 text = shortened(shown(key_or_value))
-            line = json.dumps([revision, seconds and local_time(seconds), kind, text])
+            line = json.dumps([revision, written_at and local_time(written_at), kind, text])
         print(line, file=self._lines)
 
     def print(self) -> None:

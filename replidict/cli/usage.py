@@ -72,7 +72,12 @@ def _named(prefix: str) -> str:
 
 
 def _limit(quotas: list[Quota], prefix: str, is_whole: bool) -> str:
-    """Describe the quota of a row. One that also covers other keys is only named, because its size would mislead."""
+    """Return the cell "quota" for the table's row of `prefix`. `is_whole` says whether that row counts all keys with
+    the prefix.
+
+    A quota's size is shown only if the quota is for exactly this row. Any other quota is only named, because its size
+    would mislead.
+    """
     covering = [each for each in quotas if prefix.startswith(each.prefix)]
     if not covering:
         longer_prefixes = [each.prefix for each in quotas if is_whole and each.prefix.startswith(prefix)]

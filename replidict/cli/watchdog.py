@@ -169,7 +169,12 @@ def _watch(orders: int, reports: int, wakeup_pipe: int, command_pid: int, deadli
 
 
 def main(orders: int, reports: int) -> None:
-    """Run the watchdog. It has inherited the descriptors, the signal mask and the ignored signals for the command."""
+    """Run the watchdog: start the command, report what becomes of it, and finally kill all its processes. `orders` and
+    `reports` are the pipes from and to the parent.
+
+    This process has inherited the descriptors, the signal mask and the ignored signals that the command must get.
+    """
+    # Block all signals but SIGCHLD, so that those meant for the command don't end the watchdog.
     original_mask = signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {signal.SIGCHLD})
     ignored = {number for number in (signal.SIGINT, signal.SIGCHLD) if signal.getsignal(number) == signal.SIG_IGN}
     parent = os.getppid()
@@ -177,10 +182,12 @@ def main(orders: int, reports: int) -> None:
     for pipe in orders, reports:
         os.set_inheritable(pipe, False)
     wakeup_reader, wakeup_writer = os.pipe()
-    lifeline = os.pipe()
+    lifeline = os.pipe()  # see `_die_with_watchdog`
     os.set_blocking(wakeup_writer, False)
     signal.set_wakeup_fd(wakeup_writer, warn_on_full_buffer=False)
     signal.signal(signal.SIGCHLD, lambda *_: None)  # only a signal with a handler writes to the wakeup pipe
+
+    # Wait for the order to start the command. Its strings are in hex, because they may be any bytes.
     send(reports, ("ready", 0))
     try:
         order = receive(orders)
@@ -207,7 +214,7 @@ def main(orders: int, reports: int) -> None:
         except (OSError, ValueError) as error:  # the latter for an empty name
             send(reports, ("failed", getattr(error, "errno", errno.ENOENT)))
         finally:
-            os._exit(127)
+            os._exit(127)  # a shell's status for a command that can't be run
     try:
         _watch(orders, reports, wakeup_reader, pid, deadline, parent)
     finally:

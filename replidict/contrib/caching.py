@@ -28,7 +28,11 @@ def replace_entries(
     ttl: float | None,
     sessions: Container[str],
 ) -> set[str]:
-    """Store what `prepare` returns for each key and value. Returns the keys for which there was no room."""
+    """Store what `prepare` returns for each key and value. Returns the keys for which there was no room.
+
+    If a new value can't be encoded or doesn't fit, the key's old value is deleted, so that the cache doesn't serve it.
+    The keys in `sessions` have no other copy, so they keep their old value, and the error is raised.
+    """
     try:
         failed = entries.store({key: prepare(key, value) for key, value in values.items()}, ttl)
     except Exception as error:
@@ -38,7 +42,7 @@ def replace_entries(
     if outdated := [key for key in failed if key not in sessions]:
         entries.delete_many(outdated)
     for key, refusal in failed.items():
-        drop_or_raise(refusal, key in sessions)
+        drop_or_raise(refusal, key in sessions)  # logs the error, or raises it for a session
     return set(failed)
 
 

@@ -301,17 +301,18 @@ class ReplidictCache(BaseCache):
         dict_key = self.make_and_validate_key(key, version)
         entries = self._entries
         with before_a_write():
-            if not delta or dict_key not in (counter := entries.read([dict_key])):
-                counter = entries.read([dict_key], linearizable=True)  # this read decides the answer
+            # A plain read is enough before an increment. But if the key seems to be absent, or `delta` is 0, nothing is
+            # written, so the read itself must be up to date.
+            if not delta or dict_key not in (found := entries.read([dict_key])):
+                found = entries.read([dict_key], linearizable=True)
         try:
-            if dict_key in counter:
+            if dict_key in found:
+                # With this default, `increment` fails for a key that has just disappeared, instead of creating it.
                 return (
-                    entries.d.increment(dict_key, delta, default=_NO_SUMMAND)
-                    if delta
-                    else counter.get(dict_key) + delta
+                    entries.d.increment(dict_key, delta, default=_NO_SUMMAND) if delta else found.get(dict_key) + delta
                 )
         except (KeyError, TypeError, OverflowError):
-            if dict_key in entries.read([dict_key]):
+            if dict_key in entries.read([dict_key]):  # the key exists, so the error is about its value
                 raise
         raise ValueError(redacted(f"Key {key!r} not found"))
 

@@ -209,13 +209,14 @@ class TimedEntries:
     # -- reading ------------------------------------------------------------------------------------------------------
 
     def read(self, keys: Iterable[str], linearizable: bool = False, *, second_keys: bool = True) -> EntriesRead:
-        """Read entries with their wall-clock deadlines. Below feature level 6, each deadline is in a second key. Pass
-        `second_keys=False` for keys that were never given a deadline."""
-        entry_keys = [*dict.fromkeys(keys)]
+        """Read entries with their wall-clock deadlines. Below feature level 6, an entry's deadline is stored under a
+        second key, which is read, too. Pass `second_keys=False` for keys that were never given a deadline."""
+        entry_keys = [*dict.fromkeys(keys)]  # without duplicates
+        # `deadline_keys` maps the keys of entries to their second keys.
         deadline_keys = self._deadline_keys_of(entry_keys) if second_keys and self.is_below_level_6 else {}
         stored = self._lookup(linearizable).keys([*deadline_keys.values(), *entry_keys])
         if second_keys and not deadline_keys:
-            # Entries from before level 6 may still have second keys, so read them again together with those.
+            # An entry with a ttl but no deadline may be from before level 6. Read it again, with its second key.
             deadline_keys = self._deadline_keys_of(_undated(entry_keys, stored))
             if deadline_keys:
                 stored = _without(stored, deadline_keys) | self._lookup().keys(
@@ -224,11 +225,13 @@ class TimedEntries:
         return EntriesRead(entry_keys, deadline_keys, stored)
 
     async def aread(self, keys: Iterable[str], linearizable: bool = False, *, second_keys: bool = True) -> EntriesRead:
-        """See `read`."""
+        """Read entries with their wall-clock deadlines, like `read`. Below feature level 6, an entry's deadline is
+        stored under a second key, which is read, too, unless `second_keys` is False."""
         entry_keys = [*dict.fromkeys(keys)]
         deadline_keys = self._deadline_keys_of(entry_keys) if second_keys and self.is_below_level_6 else {}
         stored = await self._lookup(linearizable).akeys([*deadline_keys.values(), *entry_keys])
         if second_keys and not deadline_keys:
+            # An entry with a ttl but no deadline may be from before level 6. Read it again, with its second key.
             deadline_keys = self._deadline_keys_of(_undated(entry_keys, stored))
             if deadline_keys:
                 stored = _without(stored, deadline_keys) | await self._lookup().akeys(
@@ -344,13 +347,14 @@ class TimedEntries:
         """Give an entry a new timeout. Returns whether there is such an entry."""
         if ttl == 0:
             return self.delete(key)
-        if key not in self.read([key], linearizable=True):  # it may be overdue by a second key
+        # The dict may still have an entry whose wall-clock deadline has passed, and that must not be revived.
+        if key not in self.read([key], linearizable=True):
             return False
         if self._has_inline_deadlines():
             return self._dated.expire(key, ttl)
         is_present = self.d.expire(key, ttl, timeout=self._timeout)
         if is_present and ttl is not None:
-            self._store_deadline(key)
+            self._store_deadline(key)  # below feature level 6, the deadline is stored under a second key
         return is_present
 
     def increment(self, key: str, by: int, ttl: float | None) -> Any:
@@ -366,17 +370,20 @@ class TimedEntries:
             if must_create and self.d.transact(self._create, key, by, ttl, timeout=self._timeout):
                 return by
         if has_inline_deadline:
-            if counter.is_overdue(key) and (revision := counter.revision(key)):  # perhaps by a second key
+            # A counter from before level 6 may be past the deadline in its second key, which the dict doesn't check.
+            if counter.is_overdue(key) and (revision := counter.revision(key)):
                 self.d.delete(key, revision=revision, timeout=self._timeout)
             return self._dated.increment(key, by, _counter_ttl(ttl))
         total = self.d.increment(key, by, ttl=_counter_ttl(ttl), timeout=self._timeout)
         with _after_the_write:
-            if total == by and self.read([key]).lacks_deadline(key):  # it had just expired, and was created again
+            # If the counter expired after the read, the increment has created it again, without its second key.
+            if total == by and self.read([key]).lacks_deadline(key):
                 self._store_deadline(key)
         return total
 
     async def aincrement(self, key: str, by: int, ttl: float | None) -> Any:
-        """See `increment`."""
+        """Add to a counter, and return the sum, like `increment`. Below feature level 6, a new counter is created in a
+        transaction, together with a second key for its wall-clock deadline."""
         aio = self.d.aio
         with before_a_write():
             has_inline_deadline = await self._ahas_inline_deadlines()
@@ -385,11 +392,13 @@ class TimedEntries:
             if must_create and await aio.transact(self._create, key, by, ttl, timeout=self._timeout):
                 return by
         if has_inline_deadline:
+            # A counter from before level 6 may be past the deadline in its second key, which the dict doesn't check.
             if counter.is_overdue(key) and (revision := counter.revision(key)):
                 await aio.delete(key, revision=revision, timeout=self._timeout)
             return await self._dated.aincrement(key, by, _counter_ttl(ttl))
         total = await aio.increment(key, by, ttl=_counter_ttl(ttl), timeout=self._timeout)
         with _after_the_write:
+            # If the counter expired after the read, the increment has created it again, without its second key.
             if total == by and (await self.aread([key])).lacks_deadline(key):
                 await self._astore_deadline(key)
         return total
@@ -441,11 +450,14 @@ class TimedEntries:
     # -- bodies of transactions ---------------------------------------------------------------------------------------
 
     def _create(self, t: Transaction[str, Any], key: str, value: int, ttl: float | None) -> bool:
-        """Store a counter if there is none. Returns whether there was none."""
+        """Store a counter, and its wall-clock deadline under a second key. Returns False, and stores nothing, if the
+        counter exists and its deadline has not passed."""
         if key in t:
-            # Read the second key first, so that no round trip separates the readings of the two ttls.
+            # Read the deadline first, so that no round trip separates the readings of the two ttls.
             deadline = t.versioned(self.deadline_key(key))
             counter = t.versioned(key)
+            # The deadline is in milliseconds. It doesn't apply to a counter that outlives it in the dict, because that
+            # counter was written later.
             is_overdue = (
                 counter and deadline and _applies(counter.ttl, deadline.ttl) and deadline.value / 1000 <= time.time()
             )

@@ -168,12 +168,14 @@ class ReplidictStore(
     @override
     @guarded
     async def _delete_managed_entries(self, *, collection: str, keys: Sequence[str]) -> int:
+        """Delete entries, and return how many existed. Those whose wall-clock deadline has passed don't count, although
+        the dict may still have them."""
         entries = self._entries
         dict_keys = set(self._keys(collection, keys))
         aio = entries.d.aio
         current = await entries.aread(dict_keys, linearizable=True)
         overdue = sum(map(current.is_overdue, dict_keys))
-        # Two commands, so that the deadlines are not counted. Both are sent at once.
+        # Deadlines may be stored under second keys. Delete those with a separate command, so that they aren't counted.
         _, removed = await asyncio.gather(
             aio.delete_many(entries.second_keys_to_delete(dict_keys)), aio.delete_many(dict_keys)
         )

@@ -140,7 +140,8 @@ def token_has_ended(d: ReplicatedDict[str, Any] | None) -> bool:
 
 
 def _identity_of(arguments: Mapping[str, Any]) -> Hashable:
-    """Return what is equal for adapters that may share a connection. It shows no credentials."""
+    """Return a value that identifies the credentials in `arguments` without revealing them. Adapters share a connection
+    only if their values are equal."""
     token = arguments["token"]
     secret = arguments["secret"]
     if token is None:
@@ -149,23 +150,30 @@ def _identity_of(arguments: Mapping[str, Any]) -> Hashable:
         return token
     if not callable(token):
         return digest(str(token))
-    owner = getattr(token, "__self__", token)  # each lookup of a method creates a new object
-    if isinstance(owner, Path):
-        return TokenFile(str(owner.absolute()))
-    return id(owner), getattr(token, "__name__", None)
+    # The token is a function. Each lookup of a method creates a new object, so identify it by its object and name.
+    bound_object = getattr(token, "__self__", token)
+    if isinstance(bound_object, Path):  # such as `path.read_text`
+        return TokenFile(str(bound_object.absolute()))
+    return id(bound_object), getattr(token, "__name__", None)
 
 
 def completed(
     path: str | os.PathLike[str] | None, arguments: Mapping[str, Any], copy: bool | Iterable[str] = True
 ) -> Source:
-    """Return how to open a dict, with defaults filled in for missing arguments. For a directory, `share` is True by
-    default. `copy` is the adapter's default for that argument.
+    """Complete an adapter's arguments with their defaults, and return them as a `Source`, which says how to open the
+    dict. Also register the prefixes that this adapter needs, so that whichever adapter opens the shared dict copies
+    them.
+
+    For a directory, `share` is True by default. `copy` is the adapter's default for that argument.
 
     Raises `TypeError` if `arguments` contains a name that is not accepted, or both `path` and `connect` are given.
     Raises `ValueError` if `copy` is invalid.
     """
     arguments = with_files(arguments)
     prefixes = prefixes_to_copy(arguments.pop("copy", copy))
+
+    # Bind the arguments to the signature of `connect` or of the constructor. That rejects unknown names, and fills in
+    # the defaults, so that the arguments of two adapters can be compared.
     if (connect := arguments.pop("connect", None)) is not None:
         if path:
             raise TypeError(_NOT_BOTH)
@@ -173,33 +181,36 @@ def completed(
         bound.apply_defaults()
         arguments = {"connect": listed(connect), **bound.kwargs}
         place = ",".join(map(str, arguments["connect"]))
-        identity = _identity_of(arguments)
+        credentials_id = _identity_of(arguments)
     else:
         _refuse_token(arguments)
         warn_of_remote_directory(path)
         place = os.path.realpath(expand_home(path or ""))
-        identity = None
+        credentials_id = None
         bound = _SIGNATURE.bind(place, **{"share": True, **arguments})
         bound.apply_defaults()
         arguments = bound.arguments
         if isinstance(arguments["peers"], list):  # as from a URL; it must be equal to a tuple of the same peers
             arguments["peers"] = tuple(arguments["peers"])
     del arguments["copy"]
+    # The empty prefix stands for all keys. A node that is not shared always has them all.
     copied_prefixes = ("",) if prefixes is None or not arguments.get("share", True) else prefixes
     source = Source(
-        place, arguments, copied_prefixes, (place, identity), seconds_of(arguments.pop("timeout"), "timeout")
+        place, arguments, copied_prefixes, (place, credentials_id), seconds_of(arguments.pop("timeout"), "timeout")
     )
-    _needed.setdefault(source.key, set()).update(source.prefixes)  # so that whoever opens the dict copies them
+    _needed.setdefault(source.key, set()).update(source.prefixes)
     return source
 
 
 def _usable(source: Source) -> ReplicatedDict[str, Any] | None:
-    """Return the open dict, unless it has stopped or copies too little. Raises `ValueError` as `opened` does."""
+    """Return the shared dict of `source`, or None if it is not open, has stopped, or doesn't copy all the prefixes that
+    `source` needs. Raises `ValueError` if it was opened with other arguments."""
     if (shared := _opened.get(source.key)) is None or shared.must_reopen:
         return None
     open_source = shared.source
     arguments = source.arguments
     if open_source.arguments is not arguments and open_source.arguments != arguments:
+        # Two token functions may be different objects. `source.key` has already shown that they are equivalent.
         names = ", ".join(
             name for name in arguments if name != "token" and arguments[name] != open_source.arguments[name]
         )
@@ -233,13 +244,15 @@ def opened(source: Source) -> ReplicatedDict[str, Any]:
 
 
 def _open(source: Source) -> ReplicatedDict[str, Any]:
-    """Open a dict that copies what all its adapters need. If that fails, a dict that works stays in use."""
+    """Open the shared dict of `source` with a local copy of the prefixes that its adapters need. It replaces any dict
+    that is open already, which is closed later. If opening fails, the old dict stays in use, unless it has stopped."""
     old = _opened.get(source.key)
     if old is not None and old.must_reopen:
         _opened.pop(source.key).d.close()
         old = None
     needed = _needed.setdefault(source.key, set())
     needed.update(source.prefixes)
+    # Copy all keys once the dict has been replaced often, so that it never has to be replaced again.
     is_last_replacement = _replacements[source.key] + (old is not None) >= REPLACEMENTS
     prefixes = {""} if is_last_replacement else set(needed)
     try:
@@ -254,6 +267,7 @@ def _open(source: Source) -> ReplicatedDict[str, Any]:
     if old is not None:
         with suppress(ReplidictError):
             d.barrier(timeout=CATCH_UP_WITHIN)  # so that the adapters still read their own writes
+        # Give the running calls time to end. The keys of `views` are the other adapters' timeouts.
         _close_later(old.d, GRACE * max([old.source.timeout, *old.views]))
         _replacements[source.key] += 1
     _opened[source.key] = _Shared(replace(source, prefixes=tuple(prefixes)), d)

@@ -67,6 +67,8 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
         if isinstance(section, dict):
             section = {name: value for name, value in section.items() if name not in _ADDED_BY_PATRONI}
             if isinstance(location := section.get("data_dir"), str) and "path" not in section:
+                # `data_dir` may be a URL. Merge its settings into the section, and move the fields of `Options` among
+                # them into `options`.
                 settings = settings_of(location, section)
                 settings["data_dir"] = settings.pop("path")
                 from_url = settings.keys() - section.keys()

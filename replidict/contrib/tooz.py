@@ -118,8 +118,10 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
 
     def __init__(self, member_id: bytes, parsed_url: Any, options: dict[str, Any]) -> None:
         super().__init__(_bytes(member_id), parsed_url, options)
+        # tooz merges the URL's query into `options`, but drops repeated settings. So keep only the arguments of
+        # `get_coordinator` here. `_start` parses the URL itself.
         query = parse_qs(parsed_url.query)
-        options = {name: values for name, values in options.items() if values != query.get(name)}  # see `_start`
+        options = {name: values for name, values in options.items() if values != query.get(name)}
         arguments = {name: argument_of(name, value) for name, value in utils.collapse(options).items()}
         for name in ("copy", "secret_file"):  # `collapse` keeps only the last item of a list
             if isinstance(items := options.get(name), list | tuple) and len(items) != 1:

@@ -59,16 +59,19 @@ class NodeConnection(sqlite3.Connection):
 
     @override
     def close(self) -> None:
+        """Close the connection. SQLite then checkpoints and deletes the write-ahead log, unless a failure requires that
+        log to stay for the next start."""
         wal = self.wal
         self.wal = None
         with ExitStack() as afterwards:
             if wal is not None:
                 afterwards.callback(wal.close)
                 try:
-                    wal.release()
+                    wal.release()  # records in the high-water mark that the log may now disappear
                 except OSError as error:
                     wal.must_stay = True
                     logger.warning("%s: could not write its high-water mark: %s. %s", self.file, error, file_advice())
+                # While a second, read-only connection is open, closing this one leaves the files as they are.
                 if wal.must_stay:
                     with suppress(sqlite3.Error):  # the failure that set `must_stay` was already reported
                         afterwards.enter_context(_keeping_wal(self.file))

@@ -68,9 +68,13 @@ class DiskSpace:
         self._is_released = False
 
     def measure(self, needed: int, bytes_behind: int, give_way: Callable[[int], bool], *, log_reusable: bool) -> float:
-        """Return how many bytes of values can still be stored. If that is not well above `needed`, `give_way` may first
-        delete files (see `LogKeeper`). `bytes_behind` is the size of the changes that the state table still lacks.
-        Raises `OSError` or `sqlite3.Error`."""
+        """Measure and return how many bytes of values can still be stored, or infinity if that is unknown. Also resize
+        the space that is reserved for a full disk: the ballast file, and the tail of the database file.
+
+        `bytes_behind` is the size of the changes that the state table still lacks. If there is too little room for them
+        and for `needed` bytes, `give_way` may delete files, and returns whether it did. Raises `OSError` or
+        `sqlite3.Error`.
+        """
         value_room = None
         if self._file is not None:
             with _skipped_if_inaccessible():
@@ -84,7 +88,7 @@ class DiskSpace:
                 self.hold_tail()
         self.room = value_room
         available = inf if value_room is None else value_room
-        self.unmeasured = min(available, MEASURE_EVERY)
+        self.unmeasured = min(available, MEASURE_EVERY)  # this much may be written before the next measurement
         return available
 
     def fits(self, changed_pages: int) -> bool:

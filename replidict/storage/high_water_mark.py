@@ -48,11 +48,13 @@ class HighWaterMark:
     """The high-water mark of one node. Only the node's thread uses it."""
 
     def __init__(self, path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> None:
-        """Open or create the file. Raises `OSError`."""
+        """Open or create the file, and read its records. A missing or damaged record reads as zeros. Raises
+        `OSError`."""
         self._last_noted: tuple[schema.Vote, int] | None = None
         self._last_synced: tuple[schema.Vote, int] | None = None
         self._descriptor = os.open(path, flags | BINARY, 0o600)
         try:
+            # The vote and the log's last index are written to two slots in turn. Each begins with a sequence number.
             slots = [self._read(_SLOT, slot * _SECTOR) for slot in (0, 1)]
             newest = max(slots, key=lambda slot: slot[0])
             self._number, self._term, self._cuts, self._last_index, self._vote = newest

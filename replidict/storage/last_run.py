@@ -91,21 +91,26 @@ class LastRun:
         """The ranges of lease ids that belong to earlier processes of this node."""
 
     def _take_over(self, previous: _RunRecord, store: Store) -> None:
-        """Copy what is still valid from the record of the previous run."""
+        """Copy what is still valid from the record of the previous run. The limits always are. Most other fields refer
+        to the boot clock, so they are valid only if the machine has not rebooted."""
         run = self._run
         run.limits = previous.limits
         if self._known_boot and self._is_from_this_boot(previous):
-            covers_log = self._covers_log(previous, store)
+            has_no_later_term = self._covers_log(previous, store)
             is_same_directory = previous.directory == run.directory
-            if covers_log:
+            # The offset between the cluster's clock and the boot clock holds unless the log has a later term.
+            if has_no_later_term:
                 run.term = previous.term
                 run.offset = previous.offset
+            # This process has the directory's lock, so the holders of these leases are dead. A copy proves nothing.
             if is_same_directory:
                 run.leases = previous.leases
-            # Outside Linux, an earlier release leaves the file as it is. Its entries in the log show that it has run.
-            if is_same_directory and covers_log:
+            # The wait before raising the feature level starts over if an earlier release has run since. Outside Linux,
+            # such a release leaves this file as it is, so only its entries in the log reveal it.
+            if is_same_directory and has_no_later_term:
                 run.wait_for_programs = previous.wait_for_programs
         elif previous.is_closed and previous.node == run.node and self._covers_log(previous, store):
+            # The downtime is unknown, so the cluster's clock continues from where the node was closed.
             self._go_on_from(previous)
 
     def _is_from_this_boot(self, last: _RunRecord) -> bool:

@@ -183,6 +183,7 @@ def inspect(path: Path, last: int = 0) -> Inspected:
     superseded_note = path / directory.SUPERSEDED
     diverged_note = path / directory.DIVERGED
     try:
+        # Check the files before SQLite opens them. Damage is only noted, so that the rest can still be shown.
         damage = None
         needless_damage = None
         try:
@@ -195,14 +196,17 @@ def inspect(path: Path, last: int = 0) -> Inspected:
         written_at = max(each.stat().st_mtime for each in (file, wal_of(file), path / "mark") if each.exists())
         mark = _readable_mark(path)
         with reading_database(file, has_lock=True) as db:
+            # Read the metadata, the log and the configurations.
             file_format = schema.format_of(db)
             if file_format > schema.LATEST:
                 check_format(file_format, file)
             metadata = schema.read_metadata(db.execute("SELECT name, data FROM fact NOT INDEXED WHERE name != 'pins'"))
             first_index, last_index, last_term, committed, entries = _log(db, file_format, metadata["log_start"], last)
             committed = max(committed, metadata["applied"].index)
-            settled, between = _configurations(db, metadata["members"], committed)
+            committed_members, uncommitted_members = _configurations(db, metadata["members"], committed)
             level = _level(db, committed)
+
+            # Load the state as a starting node would, which checks all its rows.
             machine = StateMachine(DEFAULT_CODEC)
             if damage is None:
                 try:
@@ -219,6 +223,8 @@ def inspect(path: Path, last: int = 0) -> Inspected:
                         machine.apply(index, command)
                     machine.take_changes()  # they are not needed
             machine.items.clear()  # `recover` reads more disks before the next garbage collection
+
+            # A node that has stopped itself leaves a note: either it was refused as a copy, or its data is wrong.
             diverged_reason = read_note(diverged_note) if diverged_note.exists() else ""
             refused_copy = None
             if directory.is_about_copy(diverged_reason):
@@ -238,9 +244,9 @@ def inspect(path: Path, last: int = 0) -> Inspected:
         identity=identity,
         vote=metadata["vote"],
         applied=metadata["applied"],
-        members=(settled, *between)[-1],
-        settled=settled,
-        between=between,
+        members=(committed_members, *uncommitted_members)[-1],
+        settled=committed_members,
+        between=uncommitted_members,
         first_index=first_index,
         last_index=last_index,
         last_term=last_term,
@@ -331,8 +337,9 @@ def _commands(db: sqlite3.Connection, where: str, index: int) -> Iterator[tuple[
 def _configurations(
     db: sqlite3.Connection, settled: schema.Members, committed: int
 ) -> tuple[schema.Members, list[schema.Members]]:
-    """Return the last configuration that is known to be committed, and the later ones in the log."""
-    between: list[schema.Members] = []
+    """Return the last configuration that is known to be committed, and the later ones in the log. `settled` is the
+    configuration in the metadata, and `committed` is the commit index."""
+    uncommitted: list[schema.Members] = []
     for index, command in _commands(db, "idx > ?", settled.index):
         decoded = cmd.decode_at(index, command) if cmd.is_configuration(command) else None
         if isinstance(decoded, cmd.Configuration):
@@ -340,8 +347,8 @@ def _configurations(
             if index <= committed:
                 settled = members
             else:
-                between.append(members)
-    return settled, between
+                uncommitted.append(members)
+    return settled, uncommitted
 
 
 def _level(db: sqlite3.Connection, committed: int) -> int:
@@ -591,7 +598,12 @@ class Survivors:
         return new_identity
 
     def _rewrite(self, new_identity: schema.Identity, recovered: schema.Recovered, undo: ExitStack) -> None:
-        """Write the new cluster to the chosen disk. `undo` is cancelled once the commit may have succeeded."""
+        """Make the chosen node the only member of a new cluster: append that configuration to its log in a new term,
+        and replace its identity.
+
+        `undo` has the callbacks that make the other survivors' directories usable again. They must run only if the
+        recovery has certainly failed.
+        """
         chosen = self.chosen
         file = self.chosen.path / FILE_NAME
         index = chosen.last_index + 1
@@ -620,6 +632,7 @@ class Survivors:
                 schema.put_metadata(
                     db, metadata | {"recovered": msgspec.structs.replace(recovered, last_index=last_index)}
                 )
+                # An interruption during the commit leaves its outcome unknown, so only SQLite's errors are undone.
                 rollback = undo.pop_all()
                 try:
                     db.execute("COMMIT")

@@ -203,7 +203,8 @@ class Scrubber:
         raise self._store.file.broken(text + leave_note(self._directory, note), repairable=False)
 
     def _adjust_row_count(self, changes: Changes) -> None:
-        """Correct the count if these changes remove rows that were already read."""
+        """Called when changes are written to the tables. A check counts the rows that it reads, to compare their number
+        with the metadata. So subtract the rows that it has counted, and that these changes remove."""
         if self._last_row is None or self._row_count is None:
             return
         current_check = self._checks[self._check_index]
@@ -216,7 +217,7 @@ class Scrubber:
         elif current_check == self._sessions:
             self._row_count -= sum(each <= last_row and session is None for each, session in changes.sessions.items())
         elif current_check == self._system_rows and any(name <= last_row for name in changes.system_rows):
-            self._row_count = None
+            self._row_count = None  # these may be new rows or deleted ones, so this pass can't compare the count
 
     def _unwritten_rows(self, what: Callable[[Changes], Iterable[Any]]) -> set[Any]:
         """Return the rows that have changes not yet written to the tables. `what` extracts the positions, numbers or
@@ -260,16 +261,17 @@ class Scrubber:
         return True
 
     def _log(self, db: sqlite3.Connection) -> bool:
-        """Check that the next log entries have no gap, and equal those in memory."""
+        """Check that the next log entries have no gap, and equal those in memory. Returns whether the log is
+        finished."""
         log = self._store.log
-        self._stop_at = self._stop_at or log.durable_index
+        self._stop_at = self._stop_at or log.durable_index  # entries that are added during the check are left out
         last = min(self._stop_at, log.durable_index)
         last_checked = max(self._last_row or 0, log.start.index)
         stored_rows = log_rows(db, self._store.file.format.number, last_checked + 1, last)
         rows, all_read = self._read_rows(schema.checked(stored_rows, schema.log_crc, "log entry {}"))
         for index, term, command, _ in rows:
             if index != last_checked + 1:
-                break
+                break  # a gap, which is reported below
             cached = log.remembered(index)
             if cached is not None and (cached.term, cached.command) != (term, command):
                 self._fail_on_mismatch(f"log entry {index}")
@@ -289,22 +291,26 @@ class Scrubber:
         return self._count_rows(rows, all_read, None, "record") or self._last_row >= self._stop_at
 
     def _state(self, db: sqlite3.Connection) -> bool:
-        """Compare the next rows of the state table with the keys in memory."""
+        """Compare the next rows of the state table with the keys in memory, and stop the node if they differ. Returns
+        whether the table is finished.
+
+        Memory is ahead of the table, so a difference is allowed if a change that is not written yet explains it.
+        """
         applied = self._store.applied
         items = self._machine.items
-        self._stop_at = self._stop_at or applied.next_position
-        removed: set[int] | None = None
+        self._stop_at = self._stop_at or applied.next_position  # keys that are added during the check are left out
+        removed_positions: set[int] | None = None  # looked up only if it is needed
         rows, all_read = self._read_rows(key_rows(db, self._store.journal.overwrites, self._last_row or 0))
         for position, key, value, revision in rows:
             try:
                 item = items.get(canonical_key(key))
             except EncodingError:
-                item = None
+                item = None  # no key in memory can match this row
             if item is None or item.position != position:  # the row's removal must still be in the buffer
-                if removed is None:
-                    removed = self._unwritten_rows(lambda changes: changes.removed)
-                    cleared = any(changes.cleared for changes in self._store.table.gathered)
-                is_consistent = cleared or position in removed
+                if removed_positions is None:
+                    removed_positions = self._unwritten_rows(lambda changes: changes.removed)
+                    was_cleared = any(changes.cleared for changes in self._store.table.gathered)
+                is_consistent = was_cleared or position in removed_positions
             else:
                 is_newer_in_memory = item.revision > applied.revision
                 is_consistent = is_newer_in_memory or (
@@ -409,7 +415,8 @@ class Shrinker:
             self._merge_at = now + ((self._clock() - now) / MERGE_SHARE if had_room else SHRINK_EVERY)
 
     def _shrink(self) -> None:
-        """If a step is due, count the free pages, or remove some rows or pages."""
+        """If a step is due, do a short piece of work, and schedule the next step. Rows that a mass deletion has left
+        over are deleted first. Then surplus free pages are removed from the file."""
         now = self._clock()
         # Wait until the step is due, unless there are leftover rows whose deletion has not begun yet.
         if now < self._due and (self._deleting or not self._store.table.leftover):
@@ -418,48 +425,59 @@ class Shrinker:
         is_idle = self._store.file.commits == self._commits
         if now >= self._check_at:
             self._check(now, is_idle)
+
+        # Choose how long this step may take, and which share of the thread's time the steps get. Under load, both are
+        # small, until removing the pages has taken so long that it is overdue.
         if self._surplus_pages <= 0:
             self._overdue_at = now + OVERDUE_AFTER
         limits_under_load = OVERDUE if now > self._overdue_at else BESIDE_WRITES
-        seconds, share = IDLE if is_idle else limits_under_load
+        step_seconds, time_share = IDLE if is_idle else limits_under_load
         self._deleting = bool(store.table.leftover)
         if self._deleting:
             is_full = store.file.space.room is not None and store.file.space.room <= 0
-            seconds, share = LEFTOVER_WHEN_FULL if is_full else LEFTOVER
-            store.delete_leftover(lambda: self._clock() > now + seconds)
+            step_seconds, time_share = LEFTOVER_WHEN_FULL if is_full else LEFTOVER
+            store.delete_leftover(lambda: self._clock() > now + step_seconds)
         elif self._surplus_pages > 0:
             self._surplus_pages -= store.file.shorten(
-                min(self._surplus_pages, SHRINK_PAGES), lambda: self._clock() > now + seconds
+                min(self._surplus_pages, SHRINK_PAGES), lambda: self._clock() > now + step_seconds
             )
             self._needs_checkpoint = True
+
+        # The file gets shorter only at a checkpoint.
         if self._needs_checkpoint and self._surplus_pages <= 0:
             self._needs_checkpoint = not store.checkpoint()
         self._commits = store.file.commits
         if self._surplus_pages > 0 or self._deleting:  # one more step after the last row, for writes that wait for room
-            self._due = now + (self._clock() - now) / share
+            self._due = now + (self._clock() - now) / time_share
         else:
             self._due = self._check_at
 
     def _check(self, now: float, is_idle: bool) -> None:
         """Measure the free space, warn if the disk is filling up, and decide how many pages to remove."""
         store = self._store
+        # An idle node first writes its buffered changes, if that frees pages or lets it store the state's digest.
         if is_idle and self._will_delete_rows():
             store.write_changes()
             if not store.table.leftover:
                 store.tidy()
         elif is_idle and store.lacks_digest:
             store.write_changes()
+
+        # Measure the file and the disk. If that is slow, do it less often.
         began = self._clock()
-        pages, free = store.file.pages()
+        pages, free_pages = store.file.pages()
         room = store.measure()
         self._check_at = now + throttled_interval(SHRINK_EVERY, self._clock() - began)
-        self._free_pages.append(free)
+        self._free_pages.append(free_pages)
         if room <= 0:
             store.has_room()  # frees space as the next write would, so that the disk isn't reported full too early
         if store.file.space.room is not None and (warning := self._forecast.warning(now, store.file.space.room)):
             logger.warning("%s: %s", store.file.name, warning)
-        unused = free if is_idle else min(self._free_pages)
-        pages_to_keep = (pages - free) // 4 + SHRINK_PAGES
+
+        # Under load, only pages that were free at all recent checks count as unused. Keep a quarter of the used size
+        # for new writes, so that the file doesn't shrink and grow in turn.
+        unused = free_pages if is_idle else min(self._free_pages)
+        pages_to_keep = (pages - free_pages) // 4 + SHRINK_PAGES
         self._surplus_pages = unused - pages_to_keep
 
     def _will_delete_rows(self) -> bool:

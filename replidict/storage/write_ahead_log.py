@@ -194,17 +194,20 @@ def _damaged_frame(wal: BinaryIO, chain: _Chain) -> int:
 
 
 def expected_size(file: Path) -> int:
-    """Return the minimum size of a database's write-ahead log, according to the mark. Returns 0 if the log may be
-    missing, because another SQLite program has copied it to the database. Raises `OSError`."""
+    """Return the minimum size that a database's write-ahead log must have, according to the high-water mark. Returns 0
+    if the log may be missing, because another SQLite program may have checkpointed and deleted it. Raises `OSError`."""
     mark = read_mark(file.parent)
     if mark is None:
         return 0
     size = size_of(wal_of(file))
-    if mark.copied_index == EXACT:  # an up-to-date mark reveals by itself whether an empty log held anything
+    # `EXACT` means that the mark has the node's latest vote and last index. Comparing the database with those reveals
+    # any loss, so an empty log is acceptable, unless a power cut has torn that part of the mark.
+    if mark.copied_index == EXACT:
         return 0 if mark.has_slot_of_wal and not size else mark.wal_bytes
     if size < mark.wal_bytes:
         uri = immutable_uri(file)
-        with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as db:  # the log then counts as lost
+        # If the database can't be read, the log counts as lost.
+        with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as db:
             if _last_index(db) > mark.copied_index:  # the node has not copied these entries, so another program has
                 return 0
     return mark.wal_bytes
@@ -309,15 +312,17 @@ def reading_database(file: Path, *, has_lock: bool = False) -> Iterator[sqlite3.
     """Open a node's file in autocommit mode, and leave its directory as it is. The node may be running, unless the
     caller `has_lock`. Raises `StorageError`, `OSError` or `sqlite3.Error`."""
     with ExitStack() as holding_lock, ExitStack() as cleanup:
-        # Hold this lock for as long as the connection may have an index that no other connection must share.
+        # A connection may build a private index of the write-ahead log, which no other connection of this process must
+        # share. This lock is released as soon as it is clear that there will be no such index.
         holding_lock.enter_context(index_lock(file))
-        if size_of(file) < _SECTOR or not wal_of(file).exists():
+        if size_of(file) < _SECTOR or not wal_of(file).exists():  # there is no write-ahead log to consider
             uri = immutable_uri(file)
-        elif not has_lock and is_locked(file.parent):
+        elif not has_lock and is_locked(file.parent):  # the node is running, so share its index
             uri = f"{sqlite_uri(file)}?mode=ro"
             holding_lock.close()
         else:
             uri = _uri_after_crash(file, cleanup, has_lock=has_lock)
+        # SQLite doesn't lock an immutable file, so check afterwards that no node has changed it.
         if uri == immutable_uri(file):
             holding_lock.close()
             cleanup.enter_context(_unchanged(file))
@@ -488,9 +493,12 @@ class WriteAheadLog:
     def after_commit(
         self, db: sqlite3.Connection, level: int, checkpoint: Callable[[], object], *, has_deleted: bool
     ) -> int:
-        """Record the log's size and call `checkpoint`, if these are due. `level` is the feature level of the file.
-        `has_deleted` says whether the commit may have deleted log entries. Returns how many bytes may be written before
-        the next call."""
+        """Do what is due after a commit: record the write-ahead log's size in the high-water mark, so that a loss of
+        that log is noticed, and call `checkpoint` if it is long. Returns how many bytes may be written before the next
+        call.
+
+        `level` is the file's feature level. `has_deleted` says whether the commit may have deleted Raft log entries.
+        """
         frames, _ = self._committed()
         if not frames:
             return 0
@@ -502,6 +510,7 @@ class WriteAheadLog:
             checkpoint()
         elif self.mark is not None:
             self._fill_ahead(frames)
+        # From a checkpoint until the next new Raft entry, the mark must be exact, so every commit has to update it.
         return 0 if self._is_mark_exact else LOOK_EVERY
 
     def _fill_ahead(self, frames: int) -> None:
@@ -541,6 +550,8 @@ class WriteAheadLog:
     def checkpoint(self, db: sqlite3.Connection, mode: Literal["PASSIVE", "TRUNCATE"] = "PASSIVE") -> bool:
         """Copy the log to the database. Returns False if a reader or a full disk prevented a complete copy. Call
         `after_commit` after the next commit."""
+        # First record in the high-water mark which Raft entries this node copies, so that a checkpoint by another
+        # program can be told from its own.
         self._copied_index = max(self._copied_index, _last_index(db))
         if self.mark is not None and self.mark.wal_bytes:
             self._record(db, self.mark)
@@ -549,7 +560,7 @@ class WriteAheadLog:
         except sqlite3.Error as error:
             if sqlite_code(error) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
                 return False
-            self.must_stay = True
+            self.must_stay = True  # closing must keep the log, so that the next start copies all of it again
             raise
         return not busy and bool(frames == copied)
 
@@ -571,8 +582,9 @@ class WriteAheadLog:
         return emptied
 
     def verify(self, read: Callable[[int, int, int], bytes] = read_from_disk) -> Iterator[int]:
-        """Check the committed frames on the disk, a few at a time, and yield their size. The node may write in
-        between. Raises `schema.Damage`."""
+        """Check the committed frames on the disk, a few at a time, and yield the size of each chunk. The node may write
+        in between. Without a high-water mark, commits are not synced, so nothing is checked. Raises `schema.Damage`."""
+        # Also update the log's recorded size, because another program may have truncated the log.
         if self.mark is not None and self.mark.wal_bytes:
             self.mark.note_wal(self._size(), self.mark.copied_index)
         frames, salts = self._committed()

@@ -240,20 +240,23 @@ def _names_in(row: _Row) -> list[str]:
 
 
 def _is_second_header(row: _Row, above: _Row, below: _Row, header: _Row, spellings: set[str]) -> bool:
-    """Whether a row looks like a header rather than data. The module's docstring has an example of each case. `above`
-    and `below` are the nearest rows that are not empty."""
+    """Whether a row looks like a header rather than data. `spellings` has the ways to write the name of the key's
+    column. `above` and `below` are the nearest rows that are not empty. The module's docstring has examples."""
+    # The header's names in another order or case.
     if sorted(map(str.casefold, row.filled)) == sorted(map(str.casefold, header.filled)):
         return True
     names = _names_in(row)
     header_names = _names_in(header)
     key_column = next((index for index, name in enumerate(names) if name in spellings), None)
-    if key_column is None:
+    if key_column is None:  # every other kind of header has the name of the key's column
         return False
     shares_another_name = not spellings.issuperset(set(row.filled) & set(header.filled))
     has_other_width = len(names) > len(header_names) or len(row.cells) < len(header_names)
-    begins_block = above.next_line < row.line and row.next_line == below.line
+    begins_block = above.next_line < row.line and row.next_line == below.line  # an empty row is only above it
     if shares_another_name or has_other_width or begins_block:
         return True
+
+    # Otherwise, numbers decide, because they suggest data: in this row, in the supposed header, or in the row below.
     if _has_number(row):
         return False
     is_in_other_column = header_names[key_column] not in spellings
@@ -299,11 +302,13 @@ def _has_spaces(header: _Row, spaced: str) -> bool:
 
 
 def _entries(rows: Iterator[_Row], header: _Row, key: str, hint: _Hint) -> Iterator[FileEntry]:
-    """Yield an entry for each row of data. Raises `InvalidFile`."""
+    """Yield an entry for each row of data. Its key is the cell in the column `key`, and its value is a dict of the
+    other cells. Raises `InvalidFile` if a row doesn't fit the header."""
     if (first_row := next(rows, None)) is None:
         return
     names = _names_in(header)
-    # pandas and R write their index as a first column without a name.
+    # pandas and R write their index as a first column without a name. It is imported unless it is empty or has row
+    # numbers. Other columns without a name are skipped, and must be empty.
     first_index_cell = "" if names[0] else first_row.cells[0].strip()
     has_row_numbers = first_index_cell in ("0", "1")
     keeps_index = bool(first_index_cell) and not has_row_numbers
@@ -311,7 +316,7 @@ def _entries(rows: Iterator[_Row], header: _Row, key: str, hint: _Hint) -> Itera
         hint("the first column has no name, and seems to have row numbers, so it is not imported")
     skipped_columns = [column for column, name in enumerate(names) if not name and (column > 0 or not keeps_index)]
     columns_by_name = {name: column for column, name in enumerate(names) if column not in skipped_columns}
-    is_padded = _has_spaces(header, f" {header.separator}")
+    is_padded = _has_spaces(header, f" {header.separator}")  # the columns are aligned with spaces
     for row in chain([first_row], rows):
         cells = row.cells
         if len(cells) < len(names) or "".join(cells[len(names) :]).strip():

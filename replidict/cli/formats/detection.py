@@ -153,7 +153,8 @@ def _with_advice(description: str) -> str:
 
 
 def _read_probable_env(text: str, longest: int) -> Iterator[FileEntry]:
-    """Read a file that begins like a `.env` file, but is not named like one."""
+    """Read a file that begins like a `.env` file, but is not named like one, so that it may also be TOML. If it is
+    valid in both formats, they must give the same values. Otherwise, this raises `InvalidFile`."""
     try:
         as_toml = {entry.key: entry.value for entry in read_toml(text, longest)}
     except NotToml:
@@ -178,9 +179,10 @@ def _read_probable_toml(text: str, longest: int) -> Iterator[FileEntry]:
                 raise InvalidFile(f"this looks like {_with_advice(description)}. It is {error}") from error
         advice = "If it is a .env file, pass --format env. If it is CSV, pass --key COLUMN"
         raise InvalidFile(f"it is not a JSON object, and {error}. {advice}") from error
-    respelled = _RESPELLED.search(text)
-    if respelled and not _TYPICAL_TOML.search(text):
-        raise _ambiguous(line_at(text, respelled.start()))
+    # The text may also be a `.env` file, in which a value such as +4930123 or 3.10 must not become a number.
+    lossy_number = _RESPELLED.search(text)
+    if lossy_number and not _TYPICAL_TOML.search(text):
+        raise _ambiguous(line_at(text, lossy_number.start()))
     return entries
 
 

@@ -230,6 +230,8 @@ class ReplidictBackend(KeyValueStoreBackend):
         """Yield the results of a group as they arrive. Nested groups come last, because Celery would wait for their
         results without a timeout."""
         self._ensure_not_eager()
+        # Celery keeps a finished result in `_cache`. Yield those first. Then wait for the other tasks, including those
+        # of nested groups.
         direct_results = {each.id: each for each in result.results if not isinstance(each, ResultSet)}
         pending = {each.id: each for each in _leaves(result) if not each._cache}
         yield from ((task_id, each._cache) for task_id, each in direct_results.items() if task_id not in pending)
@@ -240,6 +242,7 @@ class ReplidictBackend(KeyValueStoreBackend):
             elif meta["status"] in states.PROPAGATE_STATES:
                 break  # the other tasks may never run, so let Celery find this failure
         yield from ((each.id, list(each.results)) for each in result.results if isinstance(each, ResultSet))
+        # Any direct results are still missing only if a failure in a nested group has ended the loop.
         yield from self.get_many([task_id for task_id, each in direct_results.items() if not each._cache], **kwargs)
 
     # -- chords -------------------------------------------------------------------------------------------------------
@@ -318,8 +321,12 @@ class ReplidictBackend(KeyValueStoreBackend):
             )
 
     def _results_of(self, parts: list[Any], shape: list[Any] | None) -> list[Any]:
-        """Return the argument of a chord's callback. Raises `ChordError` if a part has failed."""
+        """Return the argument of a chord's callback: the results of its `parts`. Raises `ChordError` if one has failed.
+
+        `shape` has the task ids in nested lists, as the results must be arranged. If it is None, the list is flat.
+        """
         results = {}
+        # A part is [index in the group, task id, state, result]. Those without an index come last.
         in_order = sorted(map(self.decode, parts), key=lambda part: inf if part[0] is None else part[0])
         for _, task_id, state, result in in_order:
             results[task_id] = self._value_of(task_id, state, result)
@@ -329,6 +336,7 @@ class ReplidictBackend(KeyValueStoreBackend):
                 return [*map(fill, item)]
             if item in results:
                 return results[item]
+            # This task has stored no part in the chord, so read its own result.
             meta = self.wait_for(item, timeout=self.app.conf.result_chord_join_timeout)
             return self._value_of(item, meta["status"], meta["result"])
 

@@ -130,13 +130,16 @@ class Scheduler(beat.Scheduler):
 
     @override
     def tick(self, *args: Any, **kwargs: Any) -> float:
+        """Send the tasks that are due, if this beat is the elected sender. Returns the seconds until the next tick."""
         wait = min(POLL * self._ttl, self.max_interval)
-        d = self._dict.current
+        d = self._dict.current  # None if the dict is not open yet
         self._was_connected |= d is not None
         try:
             due_entries = self._due_entries() if self._elect() else []
+            # `_claim` is a run that an earlier tick has tried to record in the dict, but has not sent. If its entry is
+            # due again, either that write was not applied, or the next run supersedes it.
             if self._claim is not None and any(entry is self._claim[0] for entry, _ in due_entries):
-                self._claim = None  # it was not applied, or the next run is already due
+                self._claim = None
             if due_entries or self._claim is not None:
                 self._send(due_entries)
         except ReplidictError as error:
@@ -311,8 +314,13 @@ class Scheduler(beat.Scheduler):
     # -- sending ------------------------------------------------------------------------------------------------------
 
     def _send(self, due: list[tuple[ScheduleEntry, int]]) -> None:
-        """Claim and send the runs that are due. The connection is new, because an idle one may be broken.
-        Of several brokers, each gets one attempt, beginning with the one that was used last."""
+        """Send the runs that are due. Each is first *claimed*: recorded in the dict, on the condition that its entry's
+        record still has the given revision. Only one beat's claim can succeed, so no run is sent twice.
+
+        If no broker can be reached, this beat resigns, and stands by for a while.
+        """
+        # Use a new connection, because an idle one may be broken. Of several brokers, each gets one attempt, beginning
+        # with the one that was used last.
         with self.connection as connection:
             try:
                 connection.ensure_connection(max_retries=max(len(connection.alt) - 1, 0))
@@ -326,6 +334,7 @@ class Scheduler(beat.Scheduler):
             with _shutdown_delayed():
                 self._send_claimed(producer)
             for entry, revision in due:
+                # After a failure, check the broker again before another run is claimed.
                 if self._send_failed:
                     return
                 self._elect()  # only to renew the sender's key: the claims prevent duplicates

@@ -62,6 +62,7 @@ class BroadcastListener:
 
     def take(self) -> str | None:
         """Return the next message, or None if there is none yet."""
+        # Senders write only to registered listeners, so retry a registration that is missing.
         if self._registration is None and time.monotonic() >= self._register_at:
             self._register()
         while True:
@@ -77,6 +78,7 @@ class BroadcastListener:
                     self._drop_overdue()
                 return None
             message: str | None = event.value
+            # A large message arrives in chunks. `_join` returns None until it is complete.
             match event.value:
                 case [str(name), int(length), str(chunk)]:
                     message = self._join(name, length, chunk)

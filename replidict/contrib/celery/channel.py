@@ -104,17 +104,20 @@ class ReplidictChannel(virtual.Channel):
 
     @override
     def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
+        """Declare a queue. A reply queue of the result backend `rpc://` also gets its lifetime renewed, because Celery
+        never deletes it."""
         arguments = kwargs.get("arguments") or {}
         if not queue or not is_reply_queue(queue, kwargs.get("auto_delete", False)):
             self._cluster.check_available()
             declared = super().queue_declare(queue, passive, **kwargs)
+            # Arguments have no effect. Remember them, to warn once the queue is used for jobs.
             if arguments:
                 self._unused_arguments[declared.queue] = list(arguments)
             return declared
-        self._declared_for_replies = queue
+        self._declared_for_replies = queue  # `basic_consume` and `queue_bind` check this
         try:
             self._cluster.check_available()
-            expires = (arguments.get("x-expires") or 0) / 1000
+            expires = (arguments.get("x-expires") or 0) / 1000  # from milliseconds
             self._cluster.call(partial(renew_reply_queue, self._cluster, queue, expires))
             return super().queue_declare(queue, passive, **kwargs)
         except ClusterUnavailable as error:
@@ -237,7 +240,9 @@ class ReplidictChannel(virtual.Channel):
         return {self._is_broadcast(each.exchange) for each in self.state.queue_bindings(queue)} != {True}
 
     def _listen(self, queue: str) -> None:
-        """Give a queue one listener for each kind of broadcast that it is bound to."""
+        """Open a listener for each broadcast exchange and pattern that a queue is bound to, and close its other
+        ones."""
+        # A fanout exchange ignores a plain routing key, so that becomes "#", which matches everything.
         bindings = {
             (exchange, key if is_pattern(key) or self.typeof(exchange).type != "fanout" else "#")
             for exchange, key, _ in self.state.queue_bindings(queue)
@@ -534,6 +539,8 @@ class ReplidictChannel(virtual.Channel):
         """Acknowledge or reject a message. `end` finishes its job, or gives it back to the queue."""
         self.qos.ack(tag)
         if (job := self._jobs.pop(tag, None)) is not None:
+            # A large message is stored in chunks. They must stay if the job will be delivered again, because it is
+            # given back, or because this worker has lost it.
             must_remove_chunks = (
                 end is Prefetcher.finish and tag in self._chunks and not self._ensure_prefetcher().has_lost(job)
             )
@@ -541,7 +548,7 @@ class ReplidictChannel(virtual.Channel):
             if must_remove_chunks:
                 self._remove_chunks(tag)
             self._chunks.pop(tag, None)
-            if self.step():
+            if self.step():  # there is room for another job now, and one may be ready
                 self._wake()
 
     @override

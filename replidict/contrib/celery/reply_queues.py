@@ -45,18 +45,25 @@ def is_reply_queue(name: str, auto_delete: bool) -> bool:
 
 
 def renew_reply_queue(cluster: ClusterAccess, name: str, expires: float, d: Dict) -> None:
-    """Keep a queue for `expires` seconds, or for ever if that is 0. A renewal also removes queues that have expired."""
+    """Keep the reply queue `name` for at least `expires` seconds, or for ever if that is 0. Also remove a few queues of
+    other senders that have expired.
+
+    Each queue's deadline is stored as a Unix time, two lifetimes after its last renewal.
+    """
     deadlines = d.sub(cluster.folder("reply-queues"))
     lifetime = max(expires or LONGEST, LIFETIME_MIN)
     now = time.time()
     if deadlines.get(name, 0) >= now + 2 * lifetime - RENEW_EVERY:
-        return
-    sample = deadlines.scan(after=name, limit=CHECKED_MAX)  # names are hashes, so each caller starts elsewhere
+        return  # it was renewed recently
+
+    # Check a sample of the other queues. Names are hashes, so each caller starts elsewhere.
+    sample = deadlines.scan(after=name, limit=CHECKED_MAX)
     if len(sample) < CHECKED_MAX:
         sample += deadlines.scan(limit=CHECKED_MAX - len(sample))
     other_deadlines = {other_name: deadline for other_name, deadline in sample if other_name != name}
     # This machine's clock may be ahead, so it is trusted only as far as the latest renewal by another sender.
     trusted_now = min(now, max(other_deadlines.values(), default=0) - 2 * lifetime)
+    # A deadline from a clock that was not set means nothing, so such a queue is renewed instead of removed.
     undated = [other_name for other_name, deadline in other_deadlines.items() if wall_times.is_unset(deadline, now)]
     expired = [
         other_name

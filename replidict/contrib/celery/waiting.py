@@ -66,13 +66,16 @@ class StateWait:
                 self._pause(RETRY_AFTER)
 
     def _follow(self, d: Dict) -> Generator[tuple[str, int, Any]]:
-        """Yield the key, revision and value of each current state, and then of each change."""
+        """Yield the key, revision and value of each awaited key's current state, and then of each change. Ends when the
+        caller has removed all keys from `_keys`."""
         watches_all = len(self._keys) > WATCHES_MAX
         with ExitStack() as stack:
+            # Start watching before the read, so that no change is missed. For many keys, one watch covers all results.
             watches = [
                 stack.enter_context(closing(NewValues(d, key, self._woken.set, is_prefix=watches_all)))
                 for key in ([self._cluster.folder("results")] if watches_all else self._keys)
             ]
+            # The read gets some time even if the deadline has passed, so that a finished result is still returned.
             seconds = min(max(self._deadline - time.monotonic(), READ_WITHIN), OUTAGE_MAX)
             for key, stored in Lookup(d, linearizable=False, timeout=seconds).keys(list(self._keys)).items():
                 yield key, stored.revision, stored.value()
@@ -85,11 +88,13 @@ class StateWait:
                     self._pause(self._interval)
 
     def _pause(self, seconds: float) -> None:
-        """Wait for a change, for at most `seconds`."""
+        """Call `on_interval` if it is due, and then wait for a change, for at most `seconds`. Raises Celery's
+        `TimeoutError` if the deadline has passed."""
         if self._on_interval is not None and time.monotonic() >= self._interval_at:
             began = time.thread_time()
-            with suppress(ClusterUnavailable):
+            with suppress(ClusterUnavailable):  # the wait goes on during an outage
                 self._on_interval()
+            # Celery's callback may read every part of a chord. The more CPU time it took, the later it is called again.
             self._interval_at = time.monotonic() + max(self._interval, IDLE_FACTOR * (time.thread_time() - began))
             if self._woken.is_set():
                 return

@@ -31,6 +31,7 @@ class ConsumerStep(bootsteps.StartStopStep):
     requires = ("celery.worker.consumer.connection:Connection",)
 
     def __init__(self, consumer: Any, **kwargs: Any) -> None:
+        """Patch Celery's consumer, so that acknowledgements wake its loop, and tasks that it has lost don't run."""
         super().__init__(consumer, **kwargs)
         self._loop_thread = 0
         call_soon = consumer.call_soon
@@ -43,7 +44,9 @@ class ConsumerStep(bootsteps.StartStopStep):
             return promise
 
         consumer.call_soon = call_and_wake
+        # Let the transport recognize the calls that come from the worker's own loop.
         consumer.start = partial(_as_consumer, consumer.start)
+        # These two methods run a task whose ETA has come. Make them skip one that is back in the queue.
         for name in ("apply_eta_task", "_limit_post_eta"):
             setattr(consumer, name, update_wrapper(partial(_unless_lost, run := getattr(consumer, name)), run))
 

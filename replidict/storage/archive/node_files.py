@@ -146,8 +146,12 @@ class CommitMark:
 
     @staticmethod
     def read(path: Path) -> tuple[int, int]:
-        """Return the index and the term, or zeros if the file is missing or the disk can't read it. If it is damaged,
-        they are wrong, but SQLite can still compare them. Raises `OSError`."""
+        """Return the index and the term that the file records, or zeros if it is missing or the disk can't read it.
+        Raises `OSError` for other failures.
+
+        The file has no checksum, so the caller must check that the log has such an entry. Even damaged numbers fit into
+        SQLite's integers.
+        """
         previous_content = None
         while True:  # until two reads agree, because the node may be changing a number
             try:
@@ -158,7 +162,7 @@ class CommitMark:
                 raise
             if content == previous_content:
                 content = content.ljust(_MARK.size, b"\0")
+                # Releases before 0.8.0 may have written big-endian numbers. The wrong byte order gives huge ones.
                 readings = _MARK.unpack_from(content), _OLD_MARK.unpack_from(content)
-                # Of the two byte orders, the wrong one gives huge numbers.
                 return min(readings, key=lambda numbers: max(map(abs, numbers)))
             previous_content = content

@@ -84,11 +84,12 @@ class Replay(StateMachine):
     def __init__(
         self, source: Contents, base: SnapshotFile, codec: Codec, progress: Progress = no_progress, limit: int = _NEVER
     ) -> None:
-        """`limit` is the last revision to be made. Raises `StorageError` if the snapshot can't be read."""
+        """Load the snapshot `base` from `source`. The replay will stop after the revision `limit`. Raises
+        `StorageError` if the snapshot can't be read."""
         self._limit = limit
         self._revision = 0
         super().__init__(codec, _NEVER)
-        loading_share = 0 if base is BEGINNING else 0.5
+        loading_share = 0 if base is BEGINNING else 0.5  # loading a snapshot counts as half of the progress
         self.source = source
         self._report_progress = share_of(progress, loading_share, 1)
         try:
@@ -221,7 +222,8 @@ class Replay(StateMachine):
             ) from error.__cause__
 
     def _apply_entry(self, entry: Entry) -> None:
-        """Apply one entry, and keep track of when it was written, and of whether it has raised the feature level."""
+        """Apply one log entry. Also track what describes the resulting state: the latest time stamp, the wall time at
+        which the cluster's clock began (`epoch`), and where the feature level last rose (`rose_at`)."""
         if (stamp := stamp_of(entry.command)) is not None:
             self.stamp = stamp
             # Ignore stamps from a wrong clock: keys could seem to have expired, and a revert would leave them out.
@@ -232,12 +234,13 @@ class Replay(StateMachine):
         old_level = self.level
         try:
             self.apply(entry.index, entry.command)
-        finally:  # `_AtLimit` may interrupt the entry after some of its changes
+        finally:  # reaching the requested revision raises `_AtLimit`, perhaps in the middle of the entry
             has_new_revision = self._revision != old_revision
             if has_new_revision and self.stamp is not None:
                 self._written_at = self.stamp.time
             is_write = cmd.changes_state(entry.command) and not cmd.is_tick(entry.command)
-            # `rose_at` is kept only for a rise of the level that no write has followed.
+            # If no write has followed a rise of the level, the same data also exists at the old level, which the
+            # previous release can open. `before_rise` goes back there.
             if has_new_revision or (is_write and self._limit == _NEVER):
                 self.rose_at = None
             elif self.level > old_level >= OLDEST.level and self.rose_at is None:
@@ -342,12 +345,16 @@ def _state_at_time(source: Contents, when: dt.datetime, codec: Codec, progress: 
     seconds = when.timestamp()
     stamps = _stamps_around(source, seconds)
     candidate_ends = ends_at(stamps, seconds, time.time(), source.last_index)  # empty unless a clock was wrong
+    # A clock was wrong, but the time can mean only one index.
     if len(candidate_ends) == 1:
         logger.warning("%s has times from a wrong clock, so they are estimated from the other writes", source.name)
         [end] = candidate_ends
         stamped_indexes = [each.entry for each in stamps if each.entry <= end]
         is_archived = bool(stamped_indexes) and source.reach(stamped_indexes[-1]) >= end
         return _state_at_index(source, end if is_archived else None, when, codec, progress)
+
+    # Otherwise, take the stamps as they are. If the time may mean several states, attach an error that names them,
+    # which a caller raises before it replaces any data.
     ambiguity = _ambiguity(source, candidate_ends, when, codec) if candidate_ends else None
     try:
         replay = _state_at_index(source, _index_at(source, seconds), when, codec, progress)
@@ -394,7 +401,8 @@ def _revision_at(source: Contents, base: SnapshotFile, index: int, codec: Codec)
 def _state_at_index(
     source: Contents, index: int | None, when: dt.datetime | None, codec: Codec, progress: Progress
 ) -> Replay:
-    """Return the state at the index that was found for a time, or for the end. `index` is None if there is none."""
+    """Replay the archive up to `index`, and return the state there. Raises `HistoryLost` if the archive lacks it, or if
+    `index` is None. `when` is the time for which the index was found, or None for the latest state."""
     what = "its latest state" if when is None else f"the state at {when.isoformat(' ', 'seconds')}"
     base = None if index is None else _base_for(source, index)
     if index is None or base is None:
@@ -403,27 +411,32 @@ def _state_at_index(
         raise history_lost(source, codec, what)
     replay = Replay(source, base, codec, progress)
     replay.run(index)
+    # Damage may have cut the log short, and the last readable state must not pass for the requested one.
     if source.damage is not None and source.damage.may_lack_writes and replay.is_at_end:
         replay.refuse_as_latest(source.damage.text)
+    # For a time, leave out a final rise of the feature level, so that the previous release can open the state.
     return replay if when is None else replay.before_rise()
 
 
 def _index_at(source: Contents, seconds: float) -> int | None:
-    """Return the index of the last entry that was certainly written by this time, or None if that is unknown."""
+    """Return the index of the last entry that was certainly written by the Unix time `seconds`, or None if the archive
+    doesn't show which state the dict had then."""
     index = source.last_index
     is_known = seconds >= time.time()  # whether the state at `index` is known to have existed by then
     first_late_segment = next((file for file in source.segments if file.time > seconds), None)
     if first_late_segment is not None:
-        # Advance stamp by stamp. A stamp dates its entry, and the later entries of the same second.
-        is_doubtful = False  # whether the writes after `index`, which share a stamp, may be too late
+        # Only the first write of each second has a time stamp, which also dates the other writes of that second.
+        # Advance from stamp to stamp. If `seconds` falls within a stamp's second, stop before its writes, unless the
+        # next stamp shows that the last of them was in time.
+        may_be_too_late = False  # whether the writes after `index` may be later than `seconds`
         for stamped_index, stamp in _stamps(source, first_late_segment.first - 1):
-            previous_is_in_time = 0 < stamp.previous <= seconds
-            if is_doubtful and not previous_is_in_time:
+            previous_is_in_time = 0 < stamp.previous <= seconds  # the time of the write before it, or 0 if unknown
+            if may_be_too_late and not previous_is_in_time:
                 break
             is_known = is_known or previous_is_in_time or stamp.time <= seconds
-            is_doubtful = stamp.until > seconds
-            index = stamped_index - 1 if is_doubtful else source.reach(stamped_index)
-            if max(stamp.time, stamp.unadjusted) > seconds:
+            may_be_too_late = stamp.until > seconds
+            index = stamped_index - 1 if may_be_too_late else source.reach(stamped_index)
+            if max(stamp.time, stamp.unadjusted) > seconds:  # `unadjusted` is set if the clock was just set back
                 break
     return index if is_known or _was_reached_by(source, index, seconds) else None
 

@@ -16,32 +16,39 @@ from replidict.storage.archive.timeline import SKEW
 
 
 def older_than(files: Files, seconds: float, now: float) -> list[SnapshotFile]:
-    """Return the snapshots that were complete at least this many seconds ago, oldest first."""
+    """Return the snapshots that were complete at least this many seconds ago, oldest first.
+
+    The longest pause between two files after a snapshot doesn't count towards its age, because the clock may just have
+    jumped ahead.
+    """
     old_snapshots: list[SnapshotFile] = []
-    longest_pause = 0  # between two later files; it may be a jump of the clock, so it doesn't count as age
+    longest_pause = 0
     next_time: int | None = None
     for time, snapshots in reversed(_dated(files, now)):
         if next_time is not None:
             longest_pause = max(longest_pause, next_time - time)
         next_time = time
-        if time + 1 + longest_pause <= now - seconds:
+        if time + 1 + longest_pause <= now - seconds:  # file times are rounded down to whole seconds
             old_snapshots = snapshots + old_snapshots
     return old_snapshots
 
 
 def _dated(files: Files, now: float) -> list[tuple[int, list[SnapshotFile]]]:
-    """Return each plausible file time in the order of the log, with the snapshots that count as that old. A snapshot
-    with an implausible time gets the next plausible one."""
+    """Go through the files in the order of the log, and return pairs of a time and the snapshots that count as written
+    then. Each file with a plausible time gives one pair, whose list may be empty.
+
+    A snapshot whose own time is not plausible belongs to the next pair.
+    """
     dated: list[tuple[int, list[SnapshotFile]]] = []
-    undated: list[SnapshotFile] = []
+    pending_snapshots: list[SnapshotFile] = []
     latest_time = 0
     all_files: list[SegmentFile | SnapshotFile] = [*files.segments, *files.snapshots]
     for file in sorted(all_files, key=lambda each: each.index if isinstance(each, SnapshotFile) else each.last):
         if isinstance(file, SnapshotFile):
-            undated.append(file)
+            pending_snapshots.append(file)
         if is_impossible(file.time, now) or file.time <= latest_time - SKEW:
-            continue
+            continue  # its clock was not set, was ahead, or had been set back
         latest_time = max(latest_time, file.time)
-        dated.append((latest_time, undated))
-        undated = []
+        dated.append((latest_time, pending_snapshots))
+        pending_snapshots = []
     return dated

@@ -266,6 +266,8 @@ class _NodeContents(Contents):
     """
 
     def __init__(self, path: Path, *, with_history: bool = True) -> None:
+        """List a node's directory. If its database is missing or damaged, fall back on the snapshots and segments
+        beside it. Raises `StorageError` if there are none, or if reading has failed for another reason."""
         self._path = path
         self._with_history = with_history
         self._tail = list[Entry]()
@@ -274,6 +276,7 @@ class _NodeContents(Contents):
         if not file.exists():
             super().__init__(Folder(path), self._history_alone())
             logger.warning("%s is missing, so only the history is read, which lacks the latest writes", file)
+            # These files show that a node has run here, so the database was lost, and not just left out of a copy.
             if any((path / name).exists() for name in (directory_lock.NAME, high_water_mark.NAME)):
                 self.lost_database = file
             return
@@ -284,6 +287,7 @@ class _NodeContents(Contents):
                 owner = _owner_of(db)
         except (KeyError, TypeError, DamagedStorageError, schema.Damage, *FAILURES) as error:
             text = error.finding if isinstance(error, DamagedStorageError) else f"{file}: can't be read: {error}"
+            # An error that doesn't mean damage may be temporary, so it must not cost the newest writes.
             if not is_unreadable(error):
                 raise StorageError(
                     f"{text}. Try again. To use the history without its newest changes, copy the directory, and delete "
@@ -342,14 +346,20 @@ class _NodeContents(Contents):
         return listing(f"{prefix}/{name}" for name in Folder(self._path / prefix).names()).segments
 
     def _read(self, db: sqlite3.Connection) -> Files:
-        """Return the snapshots and segments of the directory, including those that the database stands in for."""
+        """Return the snapshots and log segments in the node's directory. Any damage is recorded in `self.damage`.
+
+        The database is listed, too. It counts as a segment with the committed entries that only its Raft log has, which
+        are read into `_tail`. If a replay has no other state to start from, it also counts as a snapshot, which is
+        loaded into `_table`.
+        """
         check_format(schema.format_of(db), self._path / FILE_NAME)
         metadata = schema.read_metadata(schema.metadata_rows(db))
-        ids = node_ids(metadata["identity"], metadata.get("recovered"))
-        commit_mark = CommitMark.read(self._path / HISTORY / ids[-1] / COMMITTED)
+        own_node_ids = node_ids(metadata["identity"], metadata.get("recovered"))
+        commit_mark = CommitMark.read(self._path / HISTORY / own_node_ids[-1] / COMMITTED)
         high_water = high_water_mark.read_mark(self._path) if self.damage is None else None
-        # The node may be running. Read both marks before the log, so that the log has the entries that they name.
-        # List the segments after it, so that they have the entries that the log has dropped.
+
+        # Find the commit index. The node may be running, so the order matters: `commit_mark` and `high_water` were read
+        # first, so that the log has the entries that they name.
         db.execute("BEGIN")
         metadata = schema.read_metadata(schema.metadata_rows(db))
         log_start = metadata["log_start"].index
@@ -363,21 +373,23 @@ class _NodeContents(Contents):
             committed = applied.index
             if _is_only_member(metadata):
                 committed += len(_intact_entries(db, applied.index, LAST_ENTRY))
-        is_cut_short = self.damage is not None and self.damage.may_lack_writes
-        if not is_cut_short:
+        may_lack_writes = self.damage is not None and self.damage.may_lack_writes
+        if not may_lack_writes:
             self._check_received(metadata, committed)
             self._warn_of_undecided(db, committed)
-        # Files of the history that begin after `history_limit` are ignored.
+
+        # List the history's files, except those that begin after `history_limit`. This comes after reading the log, so
+        # that the segments have the entries that the log has dropped.
         if not self._with_history:
             history_limit = -inf
-        elif is_cut_short:
+        elif may_lack_writes:
             history_limit = inf  # the history may have what the log has lost
         else:
             (history_limit,) = db.execute("SELECT coalesce(max(idx), ?) FROM log", (log_start,)).fetchone()
-        segments = [each for each in self._segments(ids[-1]) if each.first <= history_limit]
-        snapshots = [each for each in snapshots_of(self._path, ids) if each.index <= history_limit]
+        segments = [each for each in self._segments(own_node_ids[-1]) if each.first <= history_limit]
+        snapshots = [each for each in snapshots_of(self._path, own_node_ids) if each.index <= history_limit]
 
-        # Read the entries that only the Raft log has.
+        # Read the entries that only the Raft log has, up to the first damaged one.
         tail_after = next((last for first, last in _spans(segments) if first <= log_start + 1 <= last), log_start)
         self._tail = _intact_entries(db, tail_after, committed)
         if tail_after + len(self._tail) < applied.index:
@@ -430,16 +442,21 @@ class _NodeContents(Contents):
     def _committed(
         self, db: sqlite3.Connection, metadata: dict[str, Any], commit_mark: tuple[int, int], applied: int
     ) -> int:
-        """Return the index of the last entry that is known to be committed. `commit_mark` is from the history's
-        `CommitMark`, and `applied` from the high-water mark."""
+        """Return the index of the last entry that is known to be committed.
+
+        The commit index in the log lags behind, so two more sources count. `commit_mark` is the index and term of the
+        last entry that the node began to apply, and `applied` is the applied index in the high-water mark.
+        """
         last, committed = db.execute("SELECT coalesce(max(idx), 0), coalesce(max(committed), 0) FROM log").fetchone()
         if _is_only_member(metadata):
+            # The second byte of a command is its type.
             find_later_configuration = "SELECT 1 FROM log WHERE idx > ? AND substr(command, 2, 1) IN (?, ?)"
             if (
                 db.execute(find_later_configuration, (metadata["members"].index, *cmd.CONFIGURATIONS)).fetchone()
                 is None
             ):
                 committed = last  # the only member commits whatever it has stored
+        # `commit_mark` is never synced and may be damaged, so it counts only if the log has that entry.
         if db.execute("SELECT 1 FROM log WHERE idx = ? AND term = ?", commit_mark).fetchone():
             committed = max(committed, commit_mark[0])
         committed = max(committed, applied)
@@ -455,10 +472,12 @@ class _NodeContents(Contents):
 
     @override
     def load(self, file: SnapshotFile, progress: Progress = no_progress) -> Loaded:
+        """Return the state in a snapshot, or in the node's state table if `file` is the database itself."""
         if file.name != FILE_NAME:
             return super().load(file, progress)
+        # Use the state that `_read` has loaded, if any. A replay changes it, so later calls load it again.
         table = self._table
-        self._table = None  # a replay changes the state, so it can be used only once
+        self._table = None
         if table is not None:
             return table
         try:

@@ -46,16 +46,19 @@ class Stamped(NamedTuple):
 
 
 def segments_around(segments: list[SegmentFile], seconds: float, now: float) -> list[SegmentFile]:
-    """Return the segments whose stamps `ends_at` needs for a time, in order. They may overlap."""
+    """Return the segments whose time stamps `ends_at` needs for the Unix time `seconds`, in order. They may overlap."""
+    # Leave out the segments that have no time, or whose entries are all in another segment.
     stamped: list[SegmentFile] = []
     for file in sorted(segments, key=lambda file: (file.first, -file.last)):
         is_covered = bool(stamped) and file.last <= stamped[-1].last
         if file.time and not is_covered:
             stamped.append(file)
-    # Begin with the latest segment before the time.
+
+    # Begin with the latest segment before that time. Of several with the same time, take the last.
     earlier = list(takewhile(lambda file: file.time <= seconds, stamped))
     first = max(reversed(range(len(earlier))), key=lambda at: earlier[at].time, default=0)
-    # End after the last segment that may be from before the time, or that shows a wrong clock.
+
+    # End `LOOK_AHEAD` segments after the last one that may be from before that time, or that shows a wrong clock.
     last = first
     latest_time = 0
     for at, file in enumerate(stamped):
@@ -67,22 +70,25 @@ def segments_around(segments: list[SegmentFile], seconds: float, now: float) -> 
 
 
 def ends_at(log: Iterable[Stamped], seconds: float, now: float, last: int) -> list[int]:
-    """Return the indexes at which a log may have ended at a time, in order. `last` is the index at which it ends now.
-    The list is empty if no wrong clock affects that time, so that the stamps can be taken as they are."""
+    """Return the indexes at which the log may have ended at the Unix time `seconds`, in order. `log` has its entries
+    with time stamps, and `last` is the index at which it ends now.
+
+    The list is empty if no wrong clock affects that time, so that the stamps can be taken as they are.
+    """
     if seconds < EARLIEST:  # whoever asks for such a time means it by a clock that was not set
         return []
     if seconds > now + TOLERANCE:  # the reader's own clock may be behind
         now = inf
-    marks = list(_with_unadjusted(log))
-    plausible = [at for at, mark in enumerate(marks) if not is_impossible(mark.stamp.time, now)]
+    entries = list(_with_unadjusted(log))
+    plausible = [at for at, entry in enumerate(entries) if not is_impossible(entry.stamp.time, now)]
     # A cut is the position of the first stamp after the time. If a clock was set back, it was either behind afterwards
     # or ahead before. The log can't tell which, so try both.
-    cuts = _cuts(marks, _if_behind(marks, plausible), seconds, now)
-    cuts |= _cuts(marks, _if_ahead(marks, plausible), seconds, now)
-    cut_by_stamps = next((at for at, mark in enumerate(marks) if mark.stamp.time > seconds), len(marks))
+    cuts = _cuts(entries, _if_behind(entries, plausible), seconds, now)
+    cuts |= _cuts(entries, _if_ahead(entries, plausible), seconds, now)
+    cut_by_stamps = next((at for at, entry in enumerate(entries) if entry.stamp.time > seconds), len(entries))
     if cuts == {cut_by_stamps}:
         return []
-    return sorted({_end_before(marks, cut, seconds, last) for cut in cuts})
+    return sorted({_end_before(entries, cut, seconds, last) for cut in cuts})
 
 
 def _with_unadjusted(log: Iterable[Stamped]) -> Iterator[Stamped]:
@@ -105,18 +111,26 @@ def _if_behind(marks: list[Stamped], plausible: list[int]) -> set[int]:
 
 
 def _if_ahead(marks: list[Stamped], plausible: list[int]) -> set[int]:
-    """Return the positions of the stamps to trust if each clock was right once it had been set back."""
+    """Return the positions in `marks` of the time stamps to trust, assuming that a clock that was set back had been
+    ahead before. A stamp is then wrong if it shows a later time than one that follows it in the log.
+
+    Only the positions in `plausible` are considered.
+    """
     trusted = set()
-    earliest = inf
+    earliest_following = inf
     next_trusted: Stamped | None = None
-    for at in reversed(plausible):
-        mark = marks[at]
-        earliest = min(earliest, mark.stamp.time)
-        if next_trusted and next_trusted.term == mark.term and mark.stamp.time > next_trusted.time_of(mark) + TOLERANCE:
+    for position in reversed(plausible):
+        entry = marks[position]
+        earliest_following = min(earliest_following, entry.stamp.time)
+        if (
+            next_trusted
+            and next_trusted.term == entry.term
+            and entry.stamp.time > next_trusted.time_of(entry) + TOLERANCE
+        ):
             continue  # the cluster's clock shows that this stamp is too late
-        if mark.stamp.time < earliest + SKEW:
-            trusted.add(at)
-            next_trusted = mark
+        if entry.stamp.time < earliest_following + SKEW:
+            trusted.add(position)
+            next_trusted = entry
     return trusted
 
 
@@ -132,30 +146,31 @@ def _cuts(marks: list[Stamped], trusted: set[int], seconds: float, now: float) -
 
 
 def _bounds(marks: list[Stamped], trusted: set[int], now: float) -> Iterator[tuple[float, float]]:
-    """Yield the earliest and the latest time at which each stamp may have been made.
+    """Yield the earliest and the latest true time of each stamped log entry in `marks`. `trusted` has the positions of
+    those whose wall clock was right.
 
-    A stamp that is not trusted is dated by the trusted ones before and after it, and by the cluster's clock. That is
-    exact within a term. Between terms the cluster's clock may have stood still, so it gives only bounds.
+    Any other entry is dated from the trusted ones before and after it, by how far the cluster's clock has advanced in
+    between. That is exact within a term. Between terms, that clock may have stood still, so it gives only bounds.
     """
-    trusted_marks = (marks[at] for at in sorted(trusted))
-    before: Stamped | None = None
-    after = next(trusted_marks, None)
-    for at, mark in enumerate(marks):
-        if at in trusted:
-            before = mark
-            after = next(trusted_marks, None)
-            yield mark.stamp.time, mark.stamp.time
+    trusted_entries = (marks[position] for position in sorted(trusted))
+    trusted_before: Stamped | None = None
+    trusted_after = next(trusted_entries, None)
+    for position, entry in enumerate(marks):
+        if position in trusted:
+            trusted_before = entry
+            trusted_after = next(trusted_entries, None)
+            yield entry.stamp.time, entry.stamp.time
             continue
-        earliest = -inf if before is None else before.time_of(mark)
-        latest = now if after is None else after.time_of(mark)
-        if after is not None and after.term == mark.term:
+        earliest = -inf if trusted_before is None else trusted_before.time_of(entry)
+        latest = now if trusted_after is None else trusted_after.time_of(entry)
+        if trusted_after is not None and trusted_after.term == entry.term:
             earliest = latest
-        elif before is not None and before.term == mark.term:
+        elif trusted_before is not None and trusted_before.term == entry.term:
             latest = earliest
-        elif 0 <= earliest - mark.stamp.time <= TOLERANCE:  # its clock was only slightly behind
-            latest = min(latest, mark.stamp.time + TOLERANCE)
-        elif 0 <= mark.stamp.time - latest <= TOLERANCE:  # its clock was only slightly ahead
-            earliest = max(earliest, mark.stamp.time - TOLERANCE)
+        elif 0 <= earliest - entry.stamp.time <= TOLERANCE:  # its clock was only slightly behind
+            latest = min(latest, entry.stamp.time + TOLERANCE)
+        elif 0 <= entry.stamp.time - latest <= TOLERANCE:  # its clock was only slightly ahead
+            earliest = max(earliest, entry.stamp.time - TOLERANCE)
         yield min(earliest, latest), latest
 
 

@@ -200,7 +200,11 @@ class Uploader:
     # -- finding the part ---------------------------------------------------------------------------------------------
 
     def _list_part(self) -> None:
-        """List this cluster's part. Reset `reached` to 0 unless all that was uploaded can still be restored."""
+        """List this cluster's folder in the archive (its part), and work out where uploading must continue.
+
+        If the listing fails, or doesn't confirm that all earlier uploads can be restored, reset `reached` to 0 and
+        increment `doubts`. That tells the callers that they must upload again.
+        """
         self.forget()
         old_end = self._end
         is_confirmed = False
@@ -209,12 +213,16 @@ class Uploader:
             self._find_damage(part)
             self._files = listing(self._sizes.keys() - self._damaged)
             self._end = self._files.end
+
+            # The latest state can be restored if the log after the newest snapshot is complete and intact.
             snapshot_index = self._files.snapshots[-1].index if self._files.snapshots else 0
             has_gap = any(last > snapshot_index for _, last in _gaps(self._files))
             needs_damaged_file = listing(self._damaged).end > snapshot_index
             self._is_restorable = not has_gap and not needs_damaged_file
             if self._is_restorable and not self._end:  # the part is empty
                 self._is_restorable = is_archive_empty and self._origin.replays_from_start()
+
+            # Adjust the records that decide when to merge segments, and when to take the next snapshot.
             self._small_segments = [(file, size) for file, size in self._small_segments if file.last <= self._end]
             logged_bytes = sum(self._sizes[file.name] for file in _since_snapshot(self._files))
             self._log_bytes = max(self._log_bytes, logged_bytes)
@@ -297,19 +305,23 @@ class Uploader:
             self._damaged.add(file.name)
 
     def _check_inherited_files(self, part: ArchivePlace) -> bool:
-        """Read some of the files that other processes have written, and return whether those look intact."""
+        """Check some of the files that other processes have uploaded, and return whether those look intact. If not, the
+        caller must list the archive again, so that the damaged files are left out."""
+        # Read some of the segments since the newest snapshot: the latest ones, and a random sample of the others.
         unread = [file for file in _since_snapshot(self._files) if file.name not in self._intact_sizes]
         if len(unread) > CHECK_AT_ONCE:
             half = CHECK_AT_ONCE // 2  # a program that only runs briefly must not pick the same ones every time
             unread = unread[-half:] + random.SystemRandom().sample(unread[:-half], half)
         for file in unread:
             self._check_segment(part, file)
+
+        # Of the newest snapshot, read only the header, which says how large the file should be.
         newest = self._files.snapshots[-1] if self._files.snapshots else None
         if newest is not None and newest.name not in self._intact_sizes:
             with self._request():
-                size = declared_size(part, newest)
-            if not 0 < size <= self._sizes[newest.name]:
-                self._intact_sizes[newest.name] = size
+                expected_size = declared_size(part, newest)
+            if not 0 < expected_size <= self._sizes[newest.name]:
+                self._intact_sizes[newest.name] = expected_size  # the next listing then finds that its size is wrong
                 return False
             self._intact_sizes[newest.name] = self._sizes[newest.name]
         return not any(file.name in self._damaged for file in unread)
@@ -337,7 +349,8 @@ class Uploader:
     # -- uploading ----------------------------------------------------------------------------------------------------
 
     def upload(self, until: int) -> None:
-        """Upload the log up to this index. If that would not be enough to restore from, upload a snapshot."""
+        """Upload the log up to the index `until`. If that would not be enough to restore from, upload a snapshot.
+        Afterwards, merge small segments and renew the snapshot, if these are due."""
         if self._part is None:
             self._list_part()
         old_end = self._end
@@ -347,6 +360,7 @@ class Uploader:
         if self._end > old_end:
             self._merge_small_segments()
             self._renew_snapshot()
+        # The node must keep the entries of the small segments, because merging uploads them again.
         self.needs_log_after = self._small_segments[0][0].first - 1 if self._small_segments else self._end
 
     def fill(self) -> None:
@@ -400,8 +414,10 @@ class Uploader:
         return file
 
     def _write(self, name: str, index: int, content: bytes | Path, size: int) -> Files:
-        """Upload a file whose last entry is at `index`, and return it as a listing of that one file."""
+        """Upload a file whose last log entry is at `index`, and add it to the cached listing. Returns a listing that
+        has only this file."""
         assert self._part is not None
+        # The name gets a hash of that entry's term id, because a rolled-back cluster uses the same indexes again.
         name = name.replace(".", f"-{self._tag(index)}.")
         with self._request(size):
             self._part.write(name, content)
@@ -445,13 +461,16 @@ class Uploader:
         self._write_segment(entries)
 
     def _upload_snapshot(self) -> None:
-        """Make a snapshot and upload it. After a failed upload, wait `REST` times as long as making it took."""
+        """Make a snapshot and upload it. If the upload fails, refuse to make another one for `REST` times as long as
+        making this one took, so that an outage of the archive doesn't keep the node busy."""
         began = clock()
         if began < self._snapshot_retry_at:
             raise ReplidictError("the last snapshot could not be uploaded, and another one will be made soon")
         with self._origin.snapshot() as snapshot:
+            # Assume that the upload will fail. The delay is cancelled below if it succeeds.
             self._snapshot_retry_at = clock() + REST * (clock() - began)
             name = snapshot_name(snapshot.index, snapshot.revision, self._now())
+            # Upload the log up to the snapshot first, so that the states before it can be restored, too.
             if self._is_restorable:
                 self._append(snapshot.index)
             self._write(name, snapshot.index, snapshot.path, snapshot.size)
@@ -483,8 +502,8 @@ class Uploader:
     # -- pruning ------------------------------------------------------------------------------------------------------
 
     def tidy(self) -> None:
-        """Replace what the part has lost, and delete what it no longer needs. After half an
-        `archive_interval`, leave the rest for the next call, so that uploads don't have to wait."""
+        """Check this cluster's folder in the archive, upload what it has lost, merge small segments, and delete the
+        files that are damaged or no longer needed. Also sets `tidy_at`, the time of the next call."""
         self.tidy_at = clock() + max(self._capped_interval(TIDY_EVERY), 1.0)
         old_doubts = self.doubts
         self._list_part()
@@ -493,7 +512,8 @@ class Uploader:
         try:
             if not self._check_inherited_files(part):
                 self._list_part()
-            if self.doubts != old_doubts:  # the listing has shown that something is missing
+            # `_list_part` increments `doubts` if the archive can't be restored as far as it was uploaded.
+            if self.doubts != old_doubts:
                 self.upload(self._origin.facts().applied)
             self._fill_gaps()
             for name in sorted(self._damaged):
@@ -506,11 +526,12 @@ class Uploader:
 
     def _prune(self, part: ArchivePlace) -> None:
         """Delete unfinished, expired and merged files. If that takes too long, make the next `tidy` due at once."""
-        base = self._oldest_needed(part)
+        # Whatever comes before the snapshot at this index has expired.
+        oldest_needed_index = self._oldest_needed(part)
         # Forget the expired small segments, or merging would upload them again.
-        self._small_segments = [(file, size) for file, size in self._small_segments if file.last > base]
+        self._small_segments = [(file, size) for file, size in self._small_segments if file.last > oldest_needed_index]
         needless = [name for name in self._sizes if name.endswith(UNFINISHED)]
-        needless += _expired(self._files, base)
+        needless += _expired(self._files, oldest_needed_index)
         needless += _merged(self._files, self._now() - self._capped_interval(READERS_GRACE))
         deadline = clock() + max(self._options.archive_interval / 2, 1.0)
         for name in dict.fromkeys(needless):

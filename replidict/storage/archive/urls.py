@@ -159,6 +159,9 @@ class _FileSystem:
     """The file system of a URL. It connects when it is first used."""
 
     def __init__(self, url: str) -> None:
+        """Parse an archive's URL, and warn of likely mistakes in it. Doesn't connect yet. Raises `ValueError` if the
+        URL is invalid."""
+        # The groups of the match are the protocol, the credentials, the path with its host, and the query.
         if (match := _URL.fullmatch(url)) is None or not match[3].strip("/"):
             raise ValueError(f"the URL of an archive must be a str like {_EXAMPLES}, with one protocol and a path")
         self.protocol = match[1]
@@ -167,12 +170,16 @@ class _FileSystem:
         query = _query(match[4])
         self._options = {name: _parse_option(name, text) for name, text in query.items()}
         user, _, password = (match[2] or "").partition(":")
-        # Drivers may quote credentials in their errors, so collect the texts that `opened` must mask.
+
+        # Drivers may quote credentials in their errors, so collect the texts that `opened` must mask. Very short ones
+        # are left out, because they would also match ordinary words.
         secret_texts = [text for name, text in query.items() if _is_secret(name, text)]
         secret_texts.append(password if self.protocol in SFTP else password or user)
         self._secret_texts = sorted(
             {form for text in secret_texts if len(text) > 3 for form in (text, unquote(text))}, key=len
         )
+
+        # The driver gets the URL without its query. For S3 and SFTP, the credentials become options instead.
         self._url = url[: match.end(3)]
         if user and self.protocol in S3:  # unlike other drivers, s3fs doesn't look for them
             self._url = self.shown

@@ -351,14 +351,20 @@ class RowJournal:
         return self._has_seen_step and (self._merge is not None or not self._is_below(1))
 
     def take(self, rows: dict[int, KeyChange], system_rows: dict[str, bytes], large: Container[int]) -> None:
-        """Move some of a step's changes from `rows` and `system_rows` to a new record. The caller must write the rest.
-        `large` has the positions of the rows that refer to a large value."""
-        if not (self.rows or self.takes_rows):
+        """Append the scattered overwrites among these changes to the journal, as one record. That is cheaper than
+        changing a page for each.
+
+        They are removed from `rows` and `system_rows`, and the caller must write the rest to the tables. `large` has
+        the positions of the rows that refer to a large value, which the journal never takes.
+        """
+        if not (self.rows or self.takes_rows):  # the journal is empty, and not in use
             return
-        self._has_seen_step = True
+        self._has_seen_step = True  # a merge may begin only after the node's first write
         record = Overwrites()
+        # The system rows that hold the deadlines of keys, by the position of the key.
         deadline_names = {position: name for name in with_keep_alive(system_rows) if (position := _position_in(name))}
         if self.takes_rows:
+            # Take the small values, and then the deadlines, of the keys that already have a row.
             (last_position,) = self._db.execute("SELECT coalesce(max(position), 0) FROM state").fetchone()
             for position in _if_scattered(
                 [position for position in with_keep_alive(rows) if position <= last_position and position not in large]
@@ -404,12 +410,13 @@ class RowJournal:
         schema.put_metadata(self._db, {"journal": (self._first, self.end)})
 
     def merge_step(self, most_rows: int) -> int:
-        """Write up to `most_rows` keys to their rows or, when all are written, delete some records. Returns roughly how
-        many pages of the state table that has changed."""
+        """Do one step of merging the journal into the tables, and begin a merge if none is running. A step writes up to
+        `most_rows` keys to their rows. Once all are written, it deletes some journal records instead. Returns roughly
+        how many pages of the state table it has changed."""
         overwrites = self.overwrites
         if self._merge is None:
             positions = array("q", overwrites.positions())
-            positions.reverse()
+            positions.reverse()  # batches are taken from the end, so the lowest positions come first
             self._merge = _Merge(self.end, positions, Overwrites())
             keep_alive()
         if not self._merge.positions:

@@ -121,18 +121,21 @@ class LargeValues:
         return [self._cut(row) if len(row[2]) > LARGE_BYTES else row for row in rows]
 
     def _cut(self, row: LogRow) -> LogRow:
-        """Move the large values of a log row's command to `large_value`, and return the row without them."""
+        """Move the large values of a log row's command to the table `large_value`, and return the row without them. The
+        values are also added to `waiting`, so that the state table can refer to them later."""
         index, _, command, *_ = row
+        # A value's id consists of the entry's index and `ENTRY_BITS` bits for its number, which limits both. The first
+        # file format, which has no table `kept`, can't store values separately.
         spans = list(_large(index, command)) if self._format.keeps and index <= LAST_ENTRY else []
         if not spans:
             return row
-        self._format.add_large()
+        self._format.add_large()  # creates the tables if necessary
         view = memoryview(command)
         remaining_parts = list[memoryview]()
         value_rows = list[tuple[int, int, memoryview]]()
         end = 0
         first_id = ids(index)[0]
-        offset_in_rest = 0
+        offset_in_rest = 0  # where a value was cut out of the shortened command
         for number, (start, length) in enumerate(spans[: 1 << ENTRY_BITS]):
             remaining_parts.append(view[end:start])
             offset_in_rest += start - end
