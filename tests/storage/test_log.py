@@ -53,6 +53,15 @@ def test_the_log_is_the_same_however_much_of_it_is_in_memory(in_memory: int) -> 
         assert found == ENTRIES[: last - 10]
 
 
+def test_entries_are_visible_before_they_are_on_disk() -> None:
+    """A follower can compare the leader's next message with entries that it has not written yet."""
+    log = stored_log(in_memory=0)
+    entries = [Entry(17, 7, COMMAND), Entry(18, 8, COMMAND), Entry(19, 9, COMMAND)]
+    log.append(entries)
+    assert [log.term_at(index) for index in range(16, 21)] == [6, 7, 8, 9, None]
+    assert (log.entries_from(17, 1000), log.durable_index) == (entries, 16)
+
+
 @pytest.mark.parametrize(("max_bytes", "count"), [(0, 1), (199, 1), (200, 2)])
 def test_a_read_returns_what_fits_but_at_least_one_entry(max_bytes: int, count: int) -> None:
     """A read keeps to its size limit, except that a single large entry must not stall replication."""
@@ -155,8 +164,8 @@ def test_a_restart_finds_the_highest_commit_index(tmp_path: Path) -> None:
         (LogStart(0, 0), {1: 1, 3: 1}, 0, "log entry 2 is missing"),
         (LogStart(0, 0), {1: 2, 2: 1}, 0, "log entry 2 has term 1"),
         (LogStart(1, 2), {2: 1}, 1, "log entry 2 has term 1"),
-        (LogStart(0, 0), {1: 1}, 2, "the state is at index 2"),
-        (LogStart(2, 1), {3: 1}, 1, "the state is at index 1"),
+        (LogStart(0, 0), {1: 1}, 2, "index 2, but the log holds 1 to 1"),
+        (LogStart(2, 1), {3: 1}, 1, "index 1, but the log holds 3 to 3"),
     ],
 )
 def test_a_log_that_raft_cannot_have_written_is_refused(
