@@ -139,7 +139,7 @@ class CachedLog:
             self.appended.pop()
         if index <= self.durable_index:
             self.durable_index = index - 1
-            self.cut_from = index if self.cut_from is None else min(index, self.cut_from)
+            self.cut_from = index  # an earlier cut was above `durable_index`, so this one includes it
 
     def written(self, applied_index: int) -> None:
         """Record that all pending changes are on disk. From now on, entries up to `applied_index` may be dropped from

@@ -62,6 +62,15 @@ def test_entries_are_visible_before_they_are_on_disk() -> None:
     assert (log.entries_from(17, 1000), log.durable_index) == (entries, 16)
 
 
+def test_a_replaced_entry_is_not_read_from_the_table() -> None:
+    """Until the next commit, the table still has a truncated entry. A read of older entries never returns it."""
+    log = stored_log(in_memory=1)
+    log.truncate(16)
+    replacement = Entry(16, 7, COMMAND)
+    log.append([replacement])
+    assert log.entries_from(15, 1000) in ([ENTRIES[4]], [ENTRIES[4], replacement])
+
+
 @pytest.mark.parametrize(("max_bytes", "count"), [(0, 1), (199, 1), (200, 2)])
 def test_a_read_returns_what_fits_but_at_least_one_entry(max_bytes: int, count: int) -> None:
     """A read keeps to its size limit, except that a single large entry must not stall replication."""
