@@ -402,6 +402,7 @@ def test_a_class_name_stands_for_one_class() -> None:
         for node in nodes(module, ast.ClassDef):
             named.setdefault(node.name, []).append(module)
     assert "ReplicatedDict" in named
+    # These three tables list the names that are used twice on purpose.
     assert {name: found for name, found in named.items() if len(found) > 1} == FOR_COROUTINES_TOO | CACHES | ENTRIES
     theirs = {
         name
@@ -454,6 +455,7 @@ def test_all_is_complete() -> None:
 
 def test_init_only_names() -> None:
     """The modules that export the public names define nothing themselves."""
+    # `replidict/__init__.py` ends with two statements that are allowed. All others must be imports or `__all__`.
     *package, claim, export_of_aio = ast.parse(inspect.getsource(replidict)).body
     assert ast.unparse(claim) == "_pickles.claim_public_classes(__name__)"
     assert "from replidict import aio as aio" in ast.unparse(export_of_aio)

@@ -69,6 +69,7 @@ def test_weak_secrets_are_refused(secret: object) -> None:
 
 def test_str_and_bytes_secrets_are_the_same() -> None:
     """The same secret as str and as bytes gives the same key. Another secret or another cluster gives another key."""
+    # `stretch` derives the key from the secret and a cluster ID. The node's address doesn't matter.
     key = security_for("127.0.0.1:7000", None, SECRET, False).stretch("c")
     assert len(key) == 32
     assert key == security_for("10.0.0.1:7000", None, SECRET.encode(), False).stretch("c")
@@ -144,11 +145,15 @@ def test_new_certificate_that_peers_refuse(
     certificates.write("renewed.pem", issued.private_key_and_cert_chain_pem)
     with pytest.raises(SecurityError, match=rf"renewed\.pem.*{problem}"):
         security.read_certificates()
+
+    # The periodic check waits until the files are unchanged, reports the problem once, and is then silent.
     assert not security.read_if_replaced()  # the files may still be changing
     with pytest.raises(SecurityError, match=problem):
         security.read_if_replaced()
     assert not security.read_if_replaced()
     assert (security.server, security.client, security.certificate_ends) == old
+
+    # Pretend that the certificate has become valid. It is loaded once.
     monkeypatch.setattr("replidict.security._check_as_peer", lambda *how: None)
     assert [security.read_if_replaced() for _ in range(2)] == [True, False]
 

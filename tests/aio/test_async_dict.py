@@ -234,10 +234,12 @@ async def test_answers_of_a_step_come_together(replidict_dict: Dict, monkeypatch
     wake = loop.call_soon_threadsafe
 
     def counted(*args: Any, **kwargs: Any) -> asyncio.Handle:
+        # Record how many answers are ready each time that the node wakes the event loop.
         woken.append(len(inbox._woken))
         return wake(*args, **kwargs)
 
     monkeypatch.setattr(loop, "call_soon_threadsafe", counted)
+    # The node is paused until all writes are queued, so that it handles them in one step.
     with standing_still(d):
         threads = threading.active_count()
         writes = [asyncio.ensure_future(a.set(f"k{number}", number)) for number in range(200)]
@@ -254,11 +256,13 @@ async def test_a_large_value_for_many_callers(d: Dict) -> None:
     d["large"] = bytes(600_000)
     proposals = copy_of(d).proposals
 
+    # `_sequence` counts the batches that this process has sent.
     before = proposals._sequence
     with standing_still(d):
         calls = [asyncio.ensure_future(d.aio.setdefault("large", b"")) for _ in range(40)]
         await asyncio.sleep(0)
     assert {len(value) for value in await asyncio.gather(*calls)} == {600_000}
+    # Only a process with a local copy knows the value's size, and gives each call its own batch.
     assert proposals._sequence - before >= (40 if copy_of(d).copies("large") else 2)
 
 
@@ -300,11 +304,14 @@ def test_a_loop_that_is_closed_with_calls_under_way(d: Dict, a: Async) -> None:
         return tasks
 
     loop = asyncio.new_event_loop()
+    # Start the calls while the node is paused, and close the loop before any is answered.
     with standing_still(d):
         tasks = loop.run_until_complete(begin())
         loop.close()
     d["w"] = 1
     copy_of(d).call_and_wait(lambda: None)  # a later step: the node drops the tasks at the end of the one before
+
+    # Let the garbage collector destroy the pending tasks.
     for task in tasks:
         task._log_destroy_pending = False  # type: ignore[attr-defined]  # the test leaves them pending
     del tasks, task
@@ -337,6 +344,8 @@ def test_there_is_no_leader(tmp_path: Path) -> None:
                 pass
         with pytest.raises(NotCommitted, match="no majority granted a lease"):
             await a.lease()
+
+        # Cancel two writes. Only the second one's timeout lasts until there is a leader.
         for name, timeout in (("given up", 0.05), ("written", 600.0)):
             task = asyncio.ensure_future(a.set(name, 1, timeout=timeout))
             await asyncio.sleep(0)
@@ -347,6 +356,7 @@ def test_there_is_no_leader(tmp_path: Path) -> None:
 
     with open_member(tmp_path, addresses, 0, timeout=0.3) as member:
         asyncio.run(main(member.aio), debug=True)
+        # The second member starts, so a leader can be elected.
         with open_member(tmp_path, addresses, 1):
             assert member.wait_ready(60)
             wait_until(lambda: "written" in member, "the cancelled write is applied")
@@ -391,6 +401,7 @@ async def test_locks(a: Async) -> None:
     inside: list[int] = []
 
     def locked() -> bool:
+        # Without a full local copy, only the blocking interface can ask the node.
         return (a.sync.lock("x") if copy_of(a).prefixes is not None else lock).locked()
 
     async def enter(lock: aio.Lock, number: int) -> None:
@@ -406,10 +417,14 @@ async def test_locks(a: Async) -> None:
     assert inside == list(range(8)) and not locked() and lock.held is None and "unlocked" in repr(lock)
     with pytest.raises(RuntimeError, match="is not held by this object"):
         await lock.release()
+
+    # The lock is broken while it is held.
     with pytest.raises(LockLost):
         async with lock as held:
             assert not await a.lock("x").acquire(blocking=False)
             assert await a.break_lock("x", token=held.token)
+
+    # A semaphore with two permits refuses a third.
     permits = a.semaphore("s", 2)
     assert await permits.acquire() and await permits.acquire() and not await permits.acquire(timeout=0.01)
     await permits.release()
@@ -429,19 +444,27 @@ async def test_watching(tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPat
             state = await watch.next(0)
             assert state is not None and (state.kind, len(state.events)) == ("snapshot", 1)
             assert await watch.next(0) is None and await watch.next(0.01) is None
+
+            # Five concurrent writes arrive in order.
             waiting = asyncio.ensure_future(watch.next())
             await asyncio.sleep(0)
             writes = asyncio.gather(*(a.set(f"k{number}", number) for number in range(5)))
             found = [await waiting, *[await watch.next() for _ in range(4)]]
             assert [change.events[0].key for change in found if change] == [f"k{number}" for number in range(5)]
             await writes
+
+            # The watch falls behind the history of ten entries.
             for number in range(50):
                 await a.set(f"k{number}", 0)
             with pytest.raises(HistoryLost):
                 await watch.next()
+
+        # The watch is closed now.
         with pytest.raises(ClosedError):
             await watch.next()
         assert [change async for change in watch] == []
+
+        # With `resync`, lost history is replaced with a snapshot. The abandoned watch is closed when it is collected.
         async for change in a.watch(after=1, resync=True):
             assert (change.kind, change.revision, len(change.events)) == ("snapshot", a.revision, 51)
             break
@@ -502,6 +525,8 @@ async def test_transactions(a: Async) -> None:
     # A conflict that is raised inside a task group also makes `transact` run the function again.
     async def in_a_group(t: Any) -> None:
         async with asyncio.TaskGroup() as group:
+            # The first run reads 10, has "a" changed by another writer, and conflicts when it reads "c". The second run
+            # reads 11.
             t["b"] = t["a"] if t["a"] > 10 else await write_concurrently(a.update, {"a": 11, "c": 0}) or t["c"]
             group.create_task(asyncio.sleep(0))
 
@@ -514,6 +539,7 @@ async def test_one_leads(tmp_path: Path) -> None:
     cancelled when its lock is lost. Another candidate takes over when the leader loses the lock or stops."""
     with cluster(tmp_path, 2) as nodes:
         first_node, second_node = (node.aio for node in nodes)
+        # The name of each candidate whose coroutine begins or ends, in order. The very first run fails.
         leading: list[str] = []
 
         def work(name: str) -> Callable[[Held], Awaitable[None]]:
@@ -533,14 +559,19 @@ async def test_one_leads(tmp_path: Path) -> None:
             assert first.is_leader and ", leader>" in repr(first) and isinstance(first.error, OSError)
             leader = first_node.leader("work")
             assert leader is not None
+
+            # A second candidate waits, and takes over when the first one's lock is broken.
             async with second_node.run_as_leader("work", work("two")) as second:
                 await until(lambda: first_node.locks()[0].waiters == 1, "the other one stands, too")
                 assert not second.is_leader
                 assert await second_node.break_lock("work", token=leader.token)
                 await until(lambda: sorted(leading[3:]) == ["one ends", "two"], "it was lost, and is led elsewhere")
                 await until(lambda: second.is_leader and not first.is_leader, "and both know")
+            # The second candidate has stopped, so the first leads again.
             await until(lambda: leading[5:] == ["two ends", "one"], "it comes back")
         assert leading[7:] == ["one ends"] and "stopped" in repr(first)
+
+        # A candidate whose coroutine returns ends without an error, and releases its lock.
         done = first_node.run_as_leader("work", lambda held: asyncio.sleep(0))
         await done.wait()
         assert done.error is None and first_node.locks() == ()

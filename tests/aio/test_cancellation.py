@@ -259,6 +259,7 @@ def test_a_candidate_is_cancelled_wherever_it_waits(d: Dict, how: How) -> None:
         await leadership._campaign()
         assert steps == ["begins", "ends"]
 
+    # Cancel the scenario at each of its awaits, of which there are at least three.
     cancel_everywhere(how, candidate, 3, lambda: nothing_is_left(d))
 
 
@@ -270,6 +271,8 @@ def test_opening_is_cancelled_wherever_it_waits(tmp_path: Path, how: How) -> Non
         async with aio.open(tmp_path / "d") as a:
             assert len(a) == 0
 
+    # Cancel the scenario at each of its awaits, of which there are at least two. A dict that stayed open would make the
+    # next run fail, so no other check is needed.
     cancel_everywhere(how, open_and_close, 2, lambda: True)
 
 
@@ -320,7 +323,9 @@ async def test_cancelled_writes_are_forgotten_when_answered(d: Dict) -> None:
         for write in writes:
             write.cancel()
         await asyncio.gather(*writes, return_exceptions=True)
+        # `_detached` holds the writes for which no caller waits any more.
         assert len(copy_of(d).proposals._detached) >= len(writes)
+    # Once this write is answered, so are the earlier ones.
     await d.aio.set("after", 1)
     copy_of(d).call_and_wait(copy_of(d).proposals.step)
     assert not copy_of(d).proposals._detached
@@ -331,8 +336,11 @@ async def test_a_wake_up_ends_only_one_wait(d: Dict) -> None:
     """If a coroutine sees that it was woken before its event loop resumes it, that wake-up does not end its next
     wait."""
     waiter = d.aio._driver.waiter()
+    # The wake-up comes before the wait, which therefore returns at once.
     waiter.wake()
     assert await waiter.wait()
+
+    # The next wait needs a wake-up of its own, however often the event loop runs.
     waiting = asyncio.ensure_future(waiter.wait(60))
     for _ in range(5):
         await asyncio.sleep(0)
@@ -355,6 +363,8 @@ async def test_a_watch_can_be_read_right_after_a_cancelled_read(d: Dict) -> None
             change = await watch.next()
         assert change is not None and change.events[0].value == 1
         await write
+
+        # While one task is reading, a second read is refused.
         first = asyncio.create_task(watch.next())
         await asyncio.sleep(0)
         with pytest.raises(RuntimeError, match="another task"):
@@ -427,4 +437,5 @@ def test_a_cancelled_call_waits_for_its_thread_without_using_the_cpu(monkeypatch
         assert scope.cancelled_caught
 
     anyio.run(main)
+    # The task waits once before it is cancelled, and only once more afterwards.
     assert wait.call_count == 2

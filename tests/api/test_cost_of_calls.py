@@ -283,7 +283,9 @@ def test_a_call_costs_no_more_than_its_job(tmp_path, work, kind, work_in, scene)
         d = node if kind == "own" else stack.enter_context(opener_for(node, tmp_path, kind, timeout=60)())
         if scene == "beside a writer":
             pool = stack.enter_context(ThreadPoolExecutor(1))
+            # Another thread writes in the middle of each measured statement.
             work.write = lambda: pool.submit(d.increment, "unrelated").result()
+        # Count the lines of Python that each statement runs, in a small dict and in a large one.
         figures = []
         for size in SIZES:
             fill(d, size)
@@ -308,6 +310,7 @@ def test_an_update_costs_each_watch_only_its_own_changes(tmp_path, work, kind):
         d = node if kind == "own" else stack.enter_context(opener_for(node, tmp_path, kind, timeout=60)())
 
         def work_with(count):
+            # Count the lines of Python that it takes to deliver one change to each of `count` watches.
             async def deliver(d, n):
                 d.update({f"{count}/{number}/key": n for number in range(count)})
                 assert all(watch.next(60) for watch in watches)

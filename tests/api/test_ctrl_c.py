@@ -76,6 +76,7 @@ def test_a_short_election_does_not_cut_a_leaders_cleanup_short(d, monkeypatch):
 
     def has_leader(copy):
         nonlocal now
+        # `stop` runs in the main thread, and gets the scripted answers. After the last one, the function may return.
         if threading.current_thread() is not threading.main_thread():
             return True
         if not leader_checks:

@@ -111,8 +111,10 @@ def test_a_codec_may_change_if_it_still_reads_the_format(before, after):
 
 
 def test_only_an_unused_dict_becomes_fully_labelled():
-    """Raising the feature level marks a dict as fully labelled only if no session is open, because an older session may
-    still deliver a value without a label. The mark survives a snapshot."""
+    """Values of a custom codec have a label from feature level `LABEL_LEVEL` on. Raising the level marks a dict as
+    fully labelled only if no session is open, because an older session may still deliver a value without a label. The
+    mark survives a snapshot."""
+    # The first state machine has no session, and the second has one.
     for machine, expected in ((StateMachine(DEFAULT_CODEC), True), (state_machine.new_state_machine(), False)):
         state_machine.apply_next(machine, cmd.encode(cmd.RaiseLevel(LABEL_LEVEL)))
         machine.take_changes()

@@ -167,6 +167,7 @@ def assert_same(d: Dict, model: dict[Any, Any]) -> None:
 def test_like_dict(tmp_path: Path) -> None:
     """After any calls, results, exceptions and content are those of `dict`, also after reopening
     (guarantees: Atomic, Type-preserving, Identical everywhere)."""
+    # The list lets `check` replace the dict, which it reopens after each example.
     current_dict = [ReplicatedDict[Any, Any](tmp_path / "d", options=QUICK)]
 
     @settings(max_examples=120)
@@ -668,6 +669,8 @@ SO_FAR = "the first 2 of the 3 entries of this call are stored"
 def test_a_large_update_in_part(error: ReplidictError, message: str) -> None:
     """If only some commands of a large update were applied, the error says how many entries are certainly stored. If
     none were, the error is unchanged (guarantee: Exactly once)."""
+    # With this limit, each entry needs its own command. The test plays the node: `update` yields each command, and is
+    # sent its result or thrown its error.
     operations = operations_of(Options(max_command_bytes=6))
     # The first command fails.
     steps = operations.update({"a": 1, "b": 2, "c": 3}, {}, 5.0)
@@ -680,6 +683,7 @@ def test_a_large_update_in_part(error: ReplidictError, message: str) -> None:
     steps = operations.update({"a": 1, "b": 2, "c": 3}, {}, 5.0)
     next(steps)
     steps.send(1)
+    # A plain `NotCommitted` would now be untrue, so it becomes `OutcomeUnknown`.
     keeps_its_type = not isinstance(error, NotCommitted) or isinstance(error, DiskFull)
     with pytest.raises(type(error) if keeps_its_type else OutcomeUnknown, match=message):
         steps.throw(error)
@@ -709,6 +713,7 @@ def operations_of(
 def test_pop_has_one_timeout() -> None:
     """`pop` doesn't take longer than its timeout, even if it has to read the value before it removes it."""
     now = [0.0]
+    # Build a local copy that contains the key "a".
     machine = StateMachine(DEFAULT_CODEC)
     machine.apply(1, cmd.encode(cmd.OpenSession(b"")))
     machine.apply(2, cmd.encode(cmd.Batch(1, 1, 0, [cmd.Put(encode_key("a"), encode_key(1))])))
@@ -732,6 +737,7 @@ def test_a_copy_that_can_not_be_read_holds_up_no_write() -> None:
         operations.increment("a", 1, 0, 5.0),
         operations.compare_and_set("a", 1, 2, PLAIN, 5.0),
     ]
+    # Each call is a generator that yields a write and its timeout.
     for steps in calls:
         assert next(steps)[1] == 5.0
 
@@ -740,6 +746,7 @@ def test_the_size_of_a_removal() -> None:
     """A command that removes keys is not larger than `max_command_bytes`, although it contains each key twice, because
     nodes accept only a little more (guarantee: Atomic)."""
     operations = operations_of(Options(max_command_bytes=100_000))
+    # Each key has 9,999 characters. A command lists it in a condition, `before`, and again in the removal.
     for prepared, _ in operations.delete_many([f"{number:09999}" for number in range(7)], 5.0):
         assert prepared.before is not None
         assert len(cmd.encode(cmd.Batch(1, 1, 0, [prepared.before, prepared.operation]))) <= 100_000

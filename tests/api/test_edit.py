@@ -175,6 +175,8 @@ async def test_a_nested_edit_is_refused(d):
                 pass
             with refused():
                 await add("b")
+
+    # The same holds inside an edit of a coroutine. The separate task waits until that block has ended.
     async with d.aio.edit("a", []):
         with refused(), d.edit("b", []):
             pass

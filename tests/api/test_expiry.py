@@ -226,6 +226,8 @@ def test_what_is_over_is_hidden_before_it_is_removed(tmp_path: Path) -> None:
                 assert "k" in node_of(leader).machine.items
                 assert all("k" in node for node in others)
                 t["b"] = t["a"]  # based on a state that still had the key
+
+            # Reconnect the leader.
             _cut(leader, [])
             for node in nodes:
                 wait_until(lambda node=node: "k" not in node_of(node).machine.items, "it is removed")  # type: ignore[misc]
@@ -254,6 +256,7 @@ def test_a_linearizable_read_of_what_is_over_waits_for_the_node(d: Dict) -> None
     """A linearizable read returns no expired key, even while the node's thread is busy and can't remove the key."""
 
     def pause_node_before_expiry() -> bool:
+        # Resume the node if an earlier try was too slow and the key expired before the pause.
         pause.close()
         d.set("brief", 1, ttl=0.1)
         found = d.get("brief", linearizable=True)
@@ -271,6 +274,7 @@ def test_a_linearizable_read_of_what_is_over_waits_for_the_node(d: Dict) -> None
 @pytest.mark.needs_copy("only the node knows what the read waits for")
 def test_a_read_that_times_out_behind_a_backlog_says_so(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a linearizable read times out because thousands of expired keys are still being removed, the error says so."""
+    # Keep the leader from removing the rest of the expired keys after the first batch.
     monkeypatch.setattr("replidict.fsm.coordination.CoordinationState.needs_tick", False)
     d.set_many(dict.fromkeys(range(5000), 1), ttl=0.01)
     wait_until(lambda: d.status().expired > 0, "the first piece is removed")
@@ -319,8 +323,10 @@ def test_a_read_asks_again_if_its_leader_is_lost() -> None:
 def test_what_needs_more_than_keys_waits_for_the_tick() -> None:
     """Expired keys are hidden before a `Tick` entry removes them, but the revision and the locks don't change until
     then. So a `get` may return early, while `barrier` and `confirm` wait until the entry is applied."""
+    # The follower has applied entry 7. `asked` collects the callbacks that wait for the leader's read index.
     reads, state, asked = reads_of_a_follower()
     released: list[str] = []
+    # `confirm` calls its second function only if the condition still holds once the read index is applied.
     confirm(reads, lambda: state.last_applied < 8, lambda: released.append("a wrong alarm"))
     reads.submit(Read(lambda: released.append("barrier"), applied=True))
     reads.submit(Read(lambda: released.append("get")))
@@ -330,6 +336,8 @@ def test_what_needs_more_than_keys_waits_for_the_tick() -> None:
     reads.ahead = True
     reads.release()
     assert released == ["get"]
+
+    # Entry 8 is applied.
     state.last_applied = 8
     reads.ahead = False
     reads.release()
@@ -383,7 +391,8 @@ def test_a_reboot_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_a_lease_costs_the_same_beside_many(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Granting a lease or taking a lock does not look at unrelated leases."""
+    """Granting a lease or taking a lock does not look at unrelated leases. The test records every lease whose deadline,
+    `until`, is read."""
     d = nodes[0]
     looked_at = set()
 
@@ -434,6 +443,7 @@ def test_a_renewal_overtakes_other_writes(nodes: list[Dict]) -> None:
     renewed = list[bool]()
 
     def submit() -> None:
+        # Queue a write that changes nothing. When it is answered, it records whether the renewal was answered already.
         waiting = Write(cmd.EndLeases([0]), 64, lambda: renewed.append(not node.leases._renewing))
         node.proposals.submit(waiting)
         node.leases._renew(list(node.leases._held.values()), node.engine.clock())
@@ -499,10 +509,12 @@ def test_closing_ends_leases_though_an_answer_is_lost(tmp_path: Path) -> None:
 
         def lose(write: Write) -> bool:
             proposals.intercept = None
+            # Fail this one command without sending it.
             write.error = OutcomeUnknown("this write may or may not have been applied")
             write.done()
             return True
 
+        # The next command is the one with which `close` ends the leases.
         proposals.intercept = lose
     with ReplicatedDict[str, int](tmp_path / "n") as d:
         assert "service" not in d

@@ -156,6 +156,7 @@ def test_failures_do_not_share_a_traceback(alone: Dict) -> None:
     go_on = threading.Event()
 
     def fail() -> None:
+        # Block the node's thread until the writes are queued, and then make the node fail.
         begun.set()
         go_on.wait(TIMEOUT)
         raise StorageError("the disk is gone")

@@ -18,6 +18,7 @@ def test_it_returns_the_keys_that_exist(any_dict):
     d = any_dict
     d.update({"points/a": {"x": 1}, "none": None, 1: "one", (1, "b"): "pair"})
     found = d.get_many(iter([(1.0, "b"), "missing", 1.0, object(), "none", "none"]), linearizable=True)
+    # Comparing `repr` also checks the order, and that the key is 1.0 and not 1.
     assert repr(found) == repr({(1.0, "b"): "pair", 1.0: "one", "none": None}) and d.get_many([]) == {}
     with pytest.warns(UserWarning, match="never found"):
         assert d.sub("points/", type=Point).get_many(["a", "b", 1]) == {"a": Point(1)}

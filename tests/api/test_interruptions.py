@@ -100,6 +100,8 @@ def run_with(program: str, path: Path, kind: str, **values: object) -> str:
 def test_an_interruption_between_any_two_lines(tmp_path: Path, kind: str, handlers: list[str]) -> None:
     """A signal handler can interrupt a call between any two lines, also in `threading`, and use the dict. Both calls
     succeed."""
+    # The program runs each call under a trace function, which runs one of the handlers at every line that the call
+    # reaches for the first time.
     program = """
 import sys, threading, replidict
 d = open_dict()
@@ -159,6 +161,8 @@ IN_THE_NODES_THREAD = {
 def test_a_finalizer_at_any_line_of_the_nodes_thread(tmp_path: Path, kind: str, finalizers: list[str]) -> None:
     """A finalizer may run in the node's thread, between any two lines that deal with leases and locks, and nothing
     hangs. Acquiring a lock there is refused, and releasing a lock or revoking a lease doesn't wait."""
+    # The program traces the node's thread, and runs one of the finalizers at every line of the listed files that it
+    # reaches for the first time.
     program = """
 import sys, threading, replidict
 seen, locks, leases, errors = set(), [], [], []
@@ -256,10 +260,8 @@ def test_the_nodes_own_thread_is_not_kept_waiting(tmp_path: Path, kind: str) -> 
     on."""
     with in_an_outage(tmp_path, kind, timeout=1) as d, ReplicatedDict[Any, Any](tmp_path / "e") as other_dict:
         for name, (call, expected) in WAITING.items():
-            for thread_owner in (
-                d,
-                other_dict,
-            ):  # also in the thread of another node, because the first may be waiting for that one
+            # Also try the thread of another node, because the first node may be waiting for that one.
+            for thread_owner in (d, other_dict):
                 error = in_the_nodes_thread(thread_owner, partial(call, d))
                 assert isinstance(error, expected) and "thread of a node" in str(error), name
         set_timeout(d, TIMEOUT)  # some kinds ask their node for the keys
@@ -374,11 +376,13 @@ def test_lines_that_are_dropped_are_counted(tmp_path: Path, monkeypatch: pytest.
 
     logger = logging_thread.Logger("replidict.test")
     with ReplicatedDict[str, int](tmp_path) as d, handled_by(hang):
+        # Close the dict while the handler is still blocked.
         with d:
             for number in range(10):
                 copy_of(d).call(partial(logger.error, str(number))).result(TIMEOUT)
         unblock.set()
         wait_until(lambda: "dropped" in "".join(handled), "it is said")
+    # Each record is a digit. The last line counts those of the ten that were not handled.
     assert f"{10 - sum(map(str.isdigit, handled))} lines" in handled[-1]
 
 

@@ -51,6 +51,7 @@ def test_a_broken_backoff_is_logged_and_the_default_is_used(d, caplog):
     """If `backoff=` raises an error or returns an invalid delay, that is logged and the default delay is used. The
     error of the job's own block is still raised, and stored with the job."""
     results = [-1, float("nan"), float("inf"), 2**5000, None, "1", timedelta.max]
+    # The first function raises `OverflowError`. Each of the others returns one of the invalid delays.
     for number, backoff in enumerate([lambda _: 2.0**5000, *(lambda _, each=each: each for each in results)]):
         jobs = d.queue(f"{number}/", backoff=backoff)
         jobs.put("x")
@@ -94,15 +95,19 @@ def test_a_job_that_is_given_back_shows_the_exception(d):
     try:
         raise KeyError("unrelated")
     except KeyError:
+        # Job 1 is given back while an error is being handled.
         with jobs.get() as job:
             try:
                 raise OSError("handled")
             except OSError:
                 job.give_back(delay=3600)
+        # Job 2 is given back before an error is raised.
         with pytest.raises(OSError, match="later"), jobs.get() as job:
             job.give_back(delay=3600)
             raise OSError("later")  # noqa: B904 -- the KeyError is to be its context
+        # Job 3 is given back while only the unrelated error is being handled.
         jobs.get().give_back(delay=3600)
+    # Job 4 fails once, and is given back on its second and last attempt.
     with suppress(OSError), jobs.get():
         raise OSError("of an earlier attempt")
     jobs.get().give_back()
@@ -188,10 +193,13 @@ async def until(condition):
 async def test_a_job_reaches_the_waiting_worker_that_can_decode_it(d):
     """A job is passed on from waiting workers whose `type=` can't decode it to one that can, without using up an
     attempt. A job that no worker can decode fails, instead of being passed around for ever."""
+    # Four workers wait, in this order. `failed` collects the type of each one that can't decode a job.
     tasks, failed = await waiting_workers(d, [int, int, bool, str])
     jobs = d.queue("q/")
     await d.aio.queue("q/").put("text")
     assert await asyncio.wait_for(tasks.pop(), 60) == ("text", 1) and failed == [int, int, bool]
+
+    # The worker for str has ended. Each of the other three tries this job at most once.
     await d.aio.queue("q/").put("for nobody")
     await until(lambda: jobs.counts().failed)
     assert len(failed) <= 6 and jobs.scan()[0].attempts == 1 and jobs.scan()[0].error.startswith("DecodingError")

@@ -139,6 +139,7 @@ def test_a_transaction_adds_its_entries_once_or_not_at_all(d):
         assert (jobs.put("mail", t), audit.append("placed", t)) == (None, None)
         if fails:
             raise ZeroDivisionError
+        # Run 1 belongs to the call that fails. Runs 2 and 3 conflict, and run 4 commits.
         if len(runs) < 4:
             write_concurrently(d.increment, "stock")
 
@@ -247,6 +248,7 @@ async def test_coroutines_have_the_same(d):
     can be destroyed. `get` can run in a task, and calls that take a transaction are not awaited."""
     jobs = d.aio.queue("q/", max_attempts=1)
     audit = d.aio.stream("s/")
+    # A cancelled `get` takes no job. The other one gets the job that the transaction puts.
     cancelled = asyncio.create_task(jobs.get())
     cancelled.cancel()
     waiting = asyncio.create_task(jobs.get())
@@ -254,6 +256,8 @@ async def test_coroutines_have_the_same(d):
         assert (jobs.put("x", t), audit.append("x", t)) == (None, None)
         with pytest.warns(UserWarning, match="without await"):
             await audit.append("at once")
+
+    # The job fails, is retried, is given back, fails again, and is cancelled.
     with pytest.raises(KeyError):
         async with await waiting:
             raise KeyError("k")
@@ -261,6 +265,8 @@ async def test_coroutines_have_the_same(d):
     await (await jobs.get()).give_back(count=False)
     await (await jobs.get()).fail("no")
     assert d.queue("q/").counts().failed == 1 and await jobs.cancel(1)
+
+    # Destroying leaves nothing. Without a full local copy, only the blocking interface can list the queues.
     await jobs.destroy()
     await audit.destroy()
     assert not d and not (d if copy_of(d).prefixes is not None else d.aio).queues()

@@ -228,6 +228,7 @@ def test_the_waker_never_writes_to_a_closed_descriptor(open_dict: Opener, monkey
     was_open: list[bool] = []
 
     def write(descriptor: int, data: bytes) -> int:
+        # Start `close` in another thread just before the first write, and record whether the pipe is still open.
         if threading.current_thread() is threading.main_thread() and not was_open:
             closing.start()
             closing.join(0.1)  # if `close` doesn't wait for this thread, it closes the pipe now
@@ -236,6 +237,7 @@ def test_the_waker_never_writes_to_a_closed_descriptor(open_dict: Opener, monkey
 
     monkeypatch.setattr(nonblocking, "write", write)
     waker = runner_of(d)._waker
+    # The waker writes to its pipe only if it believes that the node's thread is asleep.
     waker.sleeping = True
     try:
         waker.wake()
@@ -310,6 +312,7 @@ IN_USE: dict[str, tuple[Callable[[Dict], Any], Callable[[Any], object]]] = {
 def test_what_is_in_use_keeps_its_dict_open(open_dict: Opener, name: str) -> None:
     """Unless the program closes it, a dict stays open while anything refers to it, even if that is only a watch, a lock
     or a lease. Then it is closed, with a `ResourceWarning` that names its directory or its node."""
+    # `get` takes an object, such as a watch, from a dict. `works` checks that the object is still usable.
     get, works = IN_USE[name]
     used = [get(open_dict())]
     gc.collect()
@@ -361,6 +364,7 @@ def test_forgotten_collected_by_its_own_thread(open_dict: Opener, caplog: pytest
     d["a"] = 1
     node = copy_of(d)
     thread = runner_of(d)._thread
+    # Only a reference cycle will keep the dict alive, so it is freed in whichever thread runs the garbage collector.
     cycle: list[Any] = [d]
     cycle.append(cycle)
     gc.disable()
@@ -742,6 +746,7 @@ def test_a_linearizable_read_finds_out_whether_a_write_is_applied(
     with open_dict() as d, ThreadPoolExecutor(1) as pool:
         d["other"] = 1
         monkeypatch.setattr(Store, "commit", hang)
+        # The caller gives up on its write: by a cancellation, by Ctrl-C, or at its timeout.
         if face == "cancelled":
             asyncio.run(cancel_a_write(d))
         elif face == "interrupted":
@@ -751,6 +756,8 @@ def test_a_linearizable_read_finds_out_whether_a_write_is_applied(
         else:
             with pytest.raises(OutcomeUnknown, match="read from the same dict with linearizable=True"):
                 d.set("paid", 1, timeout=0.2)
+
+        # A read gets no answer while the disk hangs, and sees the write afterwards.
         with pytest.raises(ReadTimeout):
             d.get("paid", linearizable=True, timeout=0.1)
         if face == "threads":
@@ -828,6 +835,8 @@ def test_close_returns_on_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureF
     directory."""
     d: Dict = ReplicatedDict(tmp_path)
     d["key"] = "value"
+    # Fake a snapshot that is being received. Its file has buffered data, which /dev/full refuses when the file is
+    # closed.
     snapshots = copy_of(d).engine.snapshots
     incoming = _Incoming(Peer("a:1"), SnapshotChunk(1, 1, 1, "a", 1, b"", 0, b""), tmp_path / INCOMING)
     incoming.file.close()
@@ -862,6 +871,7 @@ def test_close_ends_waiting_calls_at_once(tmp_path: Path, monkeypatch: pytest.Mo
     real = socket.getaddrinfo
 
     def lookup(host: str, port: int, **how: Any) -> Any:
+        # Make the lookup of the peer's name hang until the test lets it fail.
         if host.endswith(".test") and not how["flags"] & socket.AI_NUMERICHOST:
             lookup_began.set()
             assert lookup_may_end.wait(120)
@@ -875,6 +885,8 @@ def test_close_ends_waiting_calls_at_once(tmp_path: Path, monkeypatch: pytest.Mo
         tmp_path, address=address, peers=["a.test:7000"], secret="a secret of this test", timeout=120
     )
     assert lookup_began.wait(30)
+
+    # Start two writes and two reads, which all wait for a majority.
     errors: queue.Queue[type[BaseException] | None] = queue.Queue()
     for call in (WRITES["set"], WRITES["popitem"], READS["barrier"], READS["get, linearizable"]):
         threading.Thread(target=lambda call=call: errors.put(raised_by(partial(call, d)))).start()

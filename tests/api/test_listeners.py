@@ -82,6 +82,7 @@ def test_after_falling_behind_it_gets_the_differences(tmp_path, kind):
     may_continue = threading.Event()
     with alone(tmp_path / "d", kind, options=FORGETFUL, timeout=60) as d:
         d.update(same=0, gone=0, busy=0)
+        # The callback blocks at its first event, while more changes are made than the history holds.
         with d.on_change(lambda event: events.put(event) or may_continue.wait(60)):
             d["first"] = 0
             events.next()

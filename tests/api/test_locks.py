@@ -90,6 +90,8 @@ def test_two_releases_of_one_grant(d: Dict) -> None:
         held = lock.held
         assert held is not None
         release = partial(waiting.run, copy_of(d), locks.release, held, 10)
+        # Run one release, and call the other at its line number `point`. The result is false once `point` is past its
+        # end.
         reached = interrupt_at_line(point, release, release)
         assert d.locks() == ()
         release()
@@ -218,9 +220,8 @@ def test_ctrl_c_leaves_the_line(d: Dict) -> None:
 
     def interrupt() -> None:
         wait_until(lambda: waiters(d, "interrupted") == 1, "it waits")
-        while (
-            not acquire_ended.is_set()
-        ):  # repeatedly, because Python misses a signal that comes just before the thread waits
+        # Repeat the signal, because Python misses one that comes just before the thread waits.
+        while not acquire_ended.is_set():
             if sys.platform == "win32":
                 interrupt_main()
             else:

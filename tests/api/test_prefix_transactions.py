@@ -124,6 +124,7 @@ def test_all_ranges_are_summarized_in_one_pass_over_the_keys():
     rng = random.Random(0)
 
     def texts(number, shortest):
+        # Random strings of up to four characters, which include the last code point.
         return ["".join(rng.choices("ab\U0010ffff", k=rng.randint(shortest, 4))) for _ in range(number)]
 
     for _ in range(200):
@@ -131,6 +132,7 @@ def test_all_ranges_are_summarized_in_one_pass_over_the_keys():
         ranges = []
         expected = []
         counting = Counting(items)
+        # Each range has the keys with this prefix from `first` up to, but not including, `behind`.
         for prefix in texts(rng.choice((1, 4)), 0):
             first = rng.choice(["", *texts(1, 0)])
             behind = rng.choice([None, *texts(1, 0)])
@@ -155,6 +157,7 @@ def test_a_page_depends_on_the_range_that_it_covers(d, stale, rng):
             before = t.scan(prefix, **page)
             t[0] = "committed"
             d.delete(key) if rng.random() < 0.5 else d.set(key, 1)
+        # The key 0 exists only if the transaction has committed.
         assert (0 in d) == (d.scan(prefix, **page) == before), (prefix, page, key, before)
 
 
@@ -165,6 +168,7 @@ def test_a_page_has_the_own_writes_and_commits_only_if_it_is_still_right(d, rng)
     for _ in range(50):
         d.clear()
         d.update(dict.fromkeys(rng.sample(keys, 5), 0))
+        # None stands for deleting the key.
         own_writes = {key: rng.choice([None, 2]) for key in rng.sample(keys, 3)}
         page = {"after": rng.choice([None, *keys]), "limit": rng.randint(1, 3), "reverse": rng.random() < 0.5}
         with suppress(TransactionConflict), d.transaction() as t:
@@ -174,6 +178,7 @@ def test_a_page_has_the_own_writes_and_commits_only_if_it_is_still_right(d, rng)
             t[0] = "committed"
             key = rng.choice(keys)
             d.delete(key) if rng.random() < 0.5 else d.set(key, 1)
+        # The key 0 exists only if the transaction has committed.
         assert 0 not in d or d.scan("a/", **page) == seen
 
 
@@ -214,6 +219,7 @@ def test_a_node_without_readers_builds_its_index_while_it_commits(replidict_dict
     d.update({f"a/{number}": 0 for number in range(600)} | dict.fromkeys(range(20), 0))
 
     def commit():
+        # Change some keys, and then let the state machine check an empty transaction that has read the prefix "a/17".
         d.set(f"a/{rng.randrange(900)}", 1)
         d.delete(f"a/{rng.randrange(900)}")
         d.delete(rng.randrange(20))
@@ -223,9 +229,11 @@ def test_a_node_without_readers_builds_its_index_while_it_commits(replidict_dict
 
     for _ in range(30):
         commit()
+    # `among` scans all keys, and must no longer be called.
     with mock.patch.object(KeyRange, "among", side_effect=AssertionError):
         commit()
     assert [key for key, _ in d.scan()] == sorted(key for key in d if isinstance(key, str))
+    # The index also has the keys that are not strings.
     assert machine.key_index.others(None, None) == sorted(machine.find(key).key for key in range(20) if key in d)
 
 

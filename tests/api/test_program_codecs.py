@@ -200,6 +200,7 @@ def test_a_value_that_changes_again_and_again(cluster: Dicts, monkeypatch: pytes
         number = json.loads(data)
         d["n"] = number + 1
         if number == 5:
+            # Move the clock past the timeout, but only for the calling thread.
             monkeypatch.setattr(copy_of(d), "clock", lambda: clock() + 10 * (threading.get_ident() == caller))
         return number
 

@@ -139,6 +139,7 @@ async def test_a_job_is_given_back_when_its_commit_is_cancelled(d: Dict, monkeyp
     await jobs.put("x")
     task = asyncio.create_task(work())
     loop = asyncio.get_running_loop()
+    # Hold back the transaction's commit, and cancel the task instead.
     monkeypatch.setattr(
         copy_of(d).proposals,
         "intercept",
@@ -156,11 +157,15 @@ def test_a_job_ends_once(d: Dict, jobs: Queue[Any]) -> None:
         job.give_back()
     with pytest.raises(LeaseLost, match="was given back before"):
         job.done()
+
+    # An error in the block gives the job back, too.
     with pytest.raises(ZeroDivisionError), jobs.get() as job:
         raise ZeroDivisionError
     with pytest.raises(LeaseLost, match="was given back before"):
         job.done()
     jobs.put("y")  # the first job has a delay, because its work failed
+
+    # A job that a transaction has finished stays finished, even if its block then raises an error.
     with pytest.raises(ZeroDivisionError), jobs.get() as job:
         with d.transaction() as t:
             job.done(t)
@@ -178,6 +183,7 @@ def test_a_job_that_was_lost_unnoticed_is_not_given_back(jobs: Queue[Any], monke
     write = Waiter.write
 
     def write_too_late(waiter: Waiter, *arguments: Any) -> Any:
+        # End the worker's lease behind its back, just before its own command.
         yield from write(waiter, Prepared(cmd.EndLeases([job._request.lease.id]), 16), 60)
         return (yield from write(waiter, *arguments))
 
@@ -204,10 +210,12 @@ def test_the_end_of_a_job_can_be_repeated(
     unanswered = list[Any]()
 
     def write_without_answer(waiter: Waiter, *arguments: Any) -> None:
+        # Keep the command instead of sending it, so that the test can apply it later.
         unanswered.append(arguments)
         raise OutcomeUnknown("no majority")
 
     def write_both(waiter: Waiter, *arguments: Any) -> Any:
+        # Apply the kept command just before this one.
         yield from write(waiter, *unanswered.pop())
         return (yield from write(waiter, *arguments))
 
@@ -216,6 +224,7 @@ def test_the_end_of_a_job_can_be_repeated(
         getattr(job, first)()
     monkeypatch.setattr(Waiter, "write", write_both if late else write)
     if not late:
+        # Apply the kept command now, before the second call.
         job._core.run(write, *unanswered.pop())
     with nullcontext() if first == second else pytest.raises(LeaseLost):
         getattr(job, second)()
@@ -281,7 +290,9 @@ def test_a_copy_that_is_behind_misses_no_imported_job(d: Dict, monkeypatch: pyte
     """Jobs can be imported by writing their keys directly. A worker gets such jobs even if its local copy doesn't have
     them yet when it creates the queue."""
     d.update({f"jobs/{number:016}": number for number in (1, 2)})
+    # Fake a copy that is behind: its first listing of keys is empty, at revision 0.
     views: list[Any] = [lambda *arguments: (0, [])]  # what the copy contains at first
+    # Later listings are real.
     monkeypatch.setattr(answers, "pairs_in_order", lambda *a: views.pop()(*a) if views else pairs_in_order(*a))
     with d.queue("jobs/").get(timeout=60) as job:
         assert job.value == 1
@@ -298,6 +309,7 @@ def test_jobs_that_are_imported_while_a_queue_is_created_are_handed_out(
     submit = proposals.submit
 
     def submit_after_import(write: Any, **options: Any) -> None:
+        # Import the job just before the first command that is not the renewal of a lease.
         if not isinstance(write.operation, cmd.RenewLeases):
             monkeypatch.setattr(proposals, "submit", submit)
             d["jobs/0000000000000001"] = "imported"
@@ -376,6 +388,7 @@ def test_a_follower_that_reads_an_entry_early_is_woken_for_the_next(d: Dict, mon
     find = Waiters.find
 
     def read_first(waiters: Waiters, changes: Any, number: int) -> None:
+        # Just once, let the reader take all entries before the node looks for readers to wake.
         monkeypatch.setattr(Waiters, "find", find)
         taken.extend(reader.take() for _ in range(3))
         woken.clear()
@@ -404,6 +417,8 @@ def test_a_slow_follower_gets_history_lost(d: Dict) -> None:
     for after in (lost.value.oldest - 1, 0):  # 0 means from the oldest entry that is kept
         with stream.follow(after=after) as entries:
             assert next(entries).value == 3
+
+    # A reader that begins with the oldest entry can fall behind, too.
     with stream.follow(after=0) as entries:
         for n in range(5):
             stream.append(n)
@@ -411,6 +426,8 @@ def test_a_slow_follower_gets_history_lost(d: Dict) -> None:
             assert [next(entries).number, next(entries).number] == [4, 5]
         with pytest.raises(HistoryLost, match=r"entry [46] .* was removed before"):
             next(entries)
+
+    # The stream never had an entry 500.
     with stream.follow(after=500) as entries, pytest.raises(HistoryLost, match="after entry 500: its last"):
         next(entries)
 
@@ -517,6 +534,8 @@ async def test_coroutines_have_the_same(d: Dict) -> None:
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await waiting
+
+    # Job "a" is finished by its block, and "b" by a transaction. Job "c" fails, is given back, and is then done.
     assert [await jobs.put(name) for name in "abc"] == [1, 2, 3]
     async with jobs.get(timeout=60) as job:
         assert job.value == "a"
@@ -534,6 +553,8 @@ async def test_coroutines_have_the_same(d: Dict) -> None:
     assert len(d.queue("jobs/")) == 0 and await a.get("result") == "b"
     with pytest.raises(queue.Empty):
         await jobs.get(block=False)
+
+    # A stream can be followed with `async for`.
     async with stream.follow() as entries:
         await stream.append("x")
         async for entry in entries:

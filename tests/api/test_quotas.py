@@ -116,12 +116,14 @@ def test_the_archive_agrees_at_every_revision(tmp_path, monkeypatch):
     eviction that takes several entries, and a replay that keeps its values in a file."""
     monkeypatch.setattr("replidict.fsm.size.eviction.PER_ENTRY_MAX", 2)
     monkeypatch.setattr("replidict.storage.archive.value_file.MEMORY_BYTES", 0)
+    # `content` follows the watch's events, and `states` records the content at each revision.
     content = {}
     states = {}
     with ReplicatedDict(tmp_path / "d", archive=tmp_path / "archive", timeout=60) as d:
         d.set_quota("c/", 20_000, evict=True)
         wait_until(lambda: d.status().archive_lag == 0, "the archive has begun")
         with d.watch() as changes:
+            # Write values of three sizes to keys in a scattered order, so that some are overwritten and others evicted.
             for future in [d.submit(f"c/{n * n % 23}", PAGE * (1 + n % 3)) for n in range(30)]:
                 future.result(60)
             for key in list(d):
@@ -144,6 +146,7 @@ def test_quotas_survive_a_restart_and_a_restore(tmp_path, source):
     an archive."""
     with ReplicatedDict(tmp_path / "d", archive=tmp_path / "archive", timeout=60) as d:
         d.set_quota("c:\0é/", 3000, evict=True)
+        # The quota holds two values. "a" is evicted, and rewriting "b" makes "c" the next to go.
         for key in "abcb":
             d[f"c:\0é/{key}"] = PAGE
         before = d.quotas()
@@ -171,6 +174,7 @@ def test_revert_brings_evicted_keys_back_only_if_they_fit(d, tmp_path):
     assert list(d) == ["c/b", "c/c"]
     d.set_quota("c/", size, evict=True)
     d["c/new"] = PAGE * 2
+    # Two keys are added back, none is changed, and "c/new" is deleted.
     assert d.revert(past) == (2, 0, 1) and dict(d) == dict(past)
 
 
@@ -187,6 +191,7 @@ def test_revert_counts_the_keys_that_it_leaves_alone(d, tmp_path, caplog):
     del ann["b"]
     ann.set("timed", 1, ttl=3600)
     d.set_quota("c/", needed - 1, evict=True)
+    # The result counts the added, changed and deleted keys.
     assert ann.revert(past, dry_run=True) == (1, 1, 0) and f"would need {needed:,} bytes" in caplog.text
     with pytest.raises(DictFull, match="nothing was reverted"):
         ann.revert(past)
@@ -208,6 +213,7 @@ def test_a_restore_does_not_repeat_an_eviction(tmp_path, monkeypatch, caplog, si
         before = d.quotas()
         d.set_quota("c/in/", size, evict=True)
         wait_until(lambda: len(d) == 1, "the keys are evicted")
+    # The eviction removes two keys per revision. `pieces` is how many of those revisions are restored.
     ReplicatedDict.restore(tmp_path / "old", tmp_path / "new", at=revision + pieces)
     assert ("in the middle of evicting" in caplog.text) == bool(pieces)
     with ReplicatedDict(tmp_path / "new", timeout=60) as d:

@@ -156,6 +156,7 @@ def test_calls_that_succeed(tmp_path, kind, monkeypatch):
         def repeat(numbers):
             for use in USES if kind == "token" else [*USES, administration]:
                 for n in numbers:
+                    # Alternate between two calls as coroutines and two blocking calls.
                     loop.run(use(d.aio, n)) if n % 4 < 2 else run_without_loop(use(d, n))
 
         assert_steady([d, node], repeat)
@@ -215,11 +216,14 @@ def test_calls_that_time_out_or_are_cancelled(tmp_path, kind):
     node."""
     with cluster(tmp_path, 2, options=SMALL, timeout=60) as (node, other), ExitStack() as stack:
         d = node if kind == "own" else stack.enter_context(opener_for(node, tmp_path / "n0", kind, timeout=60)())
+        # Set up a queue, a registration and a lock while there is still a majority.
         d.queue("a/jobs/").put(1)
         registration = d.register("a/registered", 0, ttl=600)
         lost = d.lock("a/lost", ttl=600)
         lost.acquire()
         held = lost.held
+
+        # Lose the majority and the lock, and make all calls time out quickly.
         other.close()
         wait_until(lambda: node.status().leader is None is d.status().leader, "no leader is known")
         copy_of(d).leases.expire(held._request.lease, "the test says so")

@@ -83,6 +83,7 @@ def test_jobs_and_streams_come_back(d, now):
     counts = jobs.counts()
     jobs.destroy()
     d.clear()
+    # Four jobs and one stream entry are added back.
     assert d.revert(past) == (5, 0, 0)
     assert jobs.counts() == counts and jobs.put("again", unique="name") == 3 and jobs.get().value == "first"
     assert events.append("two") == 2 and [entry.value for entry in events.read()] == ["one", "two"]
@@ -146,6 +147,7 @@ def test_a_deadline_that_was_moved_is_reverted(d, now):
     past = now()
     d.expire("shortened", 600)
     d.expire("extended", 86400)
+    # No key is added or deleted, and two are changed.
     assert d.revert(past) == (0, 2, 0) and all(3000 < d.ttl(key) < 3700 for key in d)
 
 
@@ -154,6 +156,7 @@ def test_a_slow_comparison_sees_no_moved_deadline(d, now, monkeypatch):
     takes ten minutes on both clocks."""
     d.set("same", 1, ttl=3600)
     plan = reverting(core_of(d), now())
+    # The fake milliseconds that have passed. They are added to the archive's clock and to the cluster's.
     passed = []
     # An earlier revert would leave such a slightly different deadline.
     d.expire("same", 3601)
@@ -162,6 +165,7 @@ def test_a_slow_comparison_sees_no_moved_deadline(d, now, monkeypatch):
     monkeypatch.setattr(plan, "_past_now", lambda: past_now() + sum(passed))
 
     def compare(waiter, seconds):
+        # `asking` reads a page of the current keys.
         def slowly(_, *arguments, **how):
             passed.append(600_000)
             return asking(waiter, *arguments, **how)
@@ -171,6 +175,7 @@ def test_a_slow_comparison_sees_no_moved_deadline(d, now, monkeypatch):
         copy = SimpleNamespace(cluster_clock=later, keeps_wall_deadlines=waiter.copy.keeps_wall_deadlines)
         return plan.compare(SimpleNamespace(copy=copy), seconds)
 
+    # No key would be added, changed or deleted.
     assert core_of(d).run(compare, 60) == (0, 0, 0)
 
 
@@ -185,6 +190,7 @@ def test_no_later_value_stays_under_a_key_that_cant_come_back(d, now, monkeypatc
         d.update(leased="garbage", expired="garbage")
     d.expire("renewed", 3600)
     with monkeypatch.context() as patch:
+        # Revert as if 1,000 seconds had passed. No key is added or changed, and two are deleted.
         patch.setattr("replidict.api.archive.time", SimpleNamespace(time=lambda: real() + 1000))
         assert d.revert(past) == (0, 0, 2)
     assert dict(d) == {"renewed": 3}
@@ -268,11 +274,13 @@ def test_the_present_values_are_read_a_few_at_a_time(d, now, monkeypatch):
     del d["k2000"], d[2,]
 
     def measuring(*arguments, **how):
+        # Record the size of each page of current values that `revert` reads.
         answer = yield from asking(*arguments, **how)
         sizes.append(sum(len(row.value) for row in answer.rows))
         return answer
 
     monkeypatch.setattr("replidict.calls.revert.asking", measuring)
+    # Two keys are added back, three are changed, and one is deleted.
     assert d.revert(past) == (2, 3, 1) and dict(d) == past and max(sizes) < 1_100_000
 
 
@@ -303,6 +311,7 @@ def test_keep_counts_the_entries_that_come_back(d, now, junk, is_destroyed):
     d.revert(past)
     for value in range(8, 15):
         audit.append(value)
+        # The dict contains only the stream's entries, so `len(d)` is their number.
         with audit.follow(after=0) as entries:
             assert [entries.next(60).value for _ in range(len(d))] == [*range(value - 4, value + 1)]
 

@@ -52,9 +52,13 @@ def test_a_schedule_is_shared_continued_and_removed(any_dict, clock):
         clock.minute = 1
         wait_for_jobs(d, 1)
     assert schedule.next_run is None
+
+    # Minutes 2 to 5 were missed.
     clock.minute = 5
     with schedule_every_minute(d):
         wait_for_jobs(d, 1, 5)
+
+    # After `unschedule`, the missed minutes 6 to 8 get no job.
     assert jobs.unschedule("tick") and not jobs.unschedule("tick")
     clock.minute = 8
     with schedule_every_minute(d):
@@ -72,11 +76,13 @@ def test_with_asyncio(any_dict, clock):
     cancelled = []
 
     async def value(due):
+        # The first call is cancelled from outside, the next two raise errors, and the fourth succeeds.
         if not cancelled:
             cancelled.append(asyncio.current_task().cancel())
             await asyncio.sleep(60)
         if errors:
             raise errors.pop()
+        # The call for the second minute hangs until the schedule is closed.
         if minute_of(due) == 2:
             waiting.set()
             await asyncio.Event().wait()
@@ -248,6 +254,7 @@ def test_bad_arguments_are_refused_at_once(d):
 def test_an_error_of_the_function_is_logged_and_loses_no_time(d, clock, caplog):
     """If a schedule's function raises an error, even `SystemExit`, or returns a value that can't be stored, that is
     logged. The function is called again until the job is put."""
+    # The function exits twice, then returns an object that can't be stored, and finally a valid value.
     results = iter([sys.exit, sys.exit, object, lambda: "job"])
     with schedule_every_minute(d, lambda due: next(results)()):
         clock.minute = 1

@@ -132,6 +132,8 @@ def test_every_call_passes_the_exception_on(tmp_path, kind):
     """If a signal handler raises an exception in the middle of any call, the caller gets that exception unchanged, and
     the dict works afterwards."""
     with alone(tmp_path, kind, options=FAST, timeout=60) as d:
+        # `interrupt` raises the signal at random places of a use, and at every place in the functions whose names begin
+        # with the given strings.
         for use in (values, extensions, typed_values):
             interrupt(d, use, "_as_time", "Converter.load", "_of_object")
         interrupt(d, transactions, "Body.__e", "Edit.__e", "KeyIndex._read")  # these set a variable or hold a lock
@@ -161,6 +163,7 @@ def test_so_does_opening(tmp_path, function):
         ReplicatedDict(tmp_path, options=FAST, timeout=60).close()
 
     work()
+    # Find where `function` is first entered while the dict is opened. The next run raises the signal there.
     place = first_place(places_in(work), function)
     with pytest.raises(TimeLimit):
         places_in(work, place)

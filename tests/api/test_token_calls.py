@@ -261,6 +261,7 @@ def test_calls_that_name_something(node, connect):
     async def try_all():
         for name, (needs, call) in NAMING.items():
             for prefix in ("own/", "flags/", "other/"):
+                # Create a new key, and a queue and a stream under it, for the call to use.
                 key = f"{prefix}{next(NUMBERS)}"
                 with node.transaction() as t:
                     t[key] = 1
@@ -345,10 +346,12 @@ def test_workers_with_a_token_pass_jobs_on_and_record_errors(node, connect):
     )
 
     def waiting():
+        # Count the workers that wait for a job of this queue.
         return sum(each.prefix == prefix for each in list(copy_of(node).machine.coordination.queues.waiting.values()))
 
     with ThreadPoolExecutor(2) as pool:
         for _ in range(2):  # the second time, the old worker says who it is
+            # The worker for ints waits first, so it is the first to get the job.
             taken = []
             for jobs in (int_queue, str_queue):
                 taken.append(pool.submit(jobs.get, timeout=60))

@@ -177,6 +177,7 @@ def test_a_snapshot_that_is_being_installed_is_another_moment(d: Dict, monkeypat
     rows = [(item.position, item.key, item.value, item.revision) for item in machine.items.values()]
 
     def install(keep: int, revision: int) -> None:
+        # Act like a snapshot that contains only the first `keep` keys.
         machine._load_keys(items_of(in_columns(rows[:keep])), revision, machine.next_position)
 
     with pytest.raises(TransactionConflict), d.transaction() as t:
@@ -343,6 +344,7 @@ def test_an_attempt_that_ends_too_late_sends_nothing(d: Dict, face: str, monkeyp
     node = copy_of(d)
     runs = list[int]()
     clock = node.clock
+    # The clock jumps ahead by an hour during the second run of the body.
     monkeypatch.setattr(node, "clock", lambda: clock() + (3600 if len(runs) > 1 else 0))
 
     def body(t: T) -> None:
@@ -353,6 +355,7 @@ def test_an_attempt_that_ends_too_late_sends_nothing(d: Dict, face: str, monkeyp
 
     with pytest.raises(TransactionConflict, match=r"in all 2 attempts within 60 s, and nothing was written"):
         transact(face, d, body, 60)
+    # "b" still has its value from the fixture.
     assert d["b"] == 2
 
 
@@ -499,7 +502,9 @@ def test_increment_of_ints_that_python_does_not_print(d: Dict) -> None:
 
 
 def test_scan_backwards(d: Dict) -> None:
-    """With `reverse=True`, `scan` returns the same pairs from the other end, also in a transaction that has written."""
+    """With `reverse=True`, `scan` returns the same pairs from the other end, also in a transaction that has written.
+    It
+    then returns the keys that sort before `after`."""
     d.update({"a": 1, "user/1": 2, "user/2": 3, "user/20": 4, "v": 5, 6: 7, "user/\U0010ffff": 8})
     prefixes = ("", "u", "user/", "user/\U0010ffff")
     ends = (None, "a", "user/2", "z")
@@ -511,6 +516,7 @@ def test_scan_backwards(d: Dict) -> None:
                 expected = [pair for pair in reversed(m.scan(prefix)) if after is None or pair[0] < after]
                 assert m.scan(prefix, after=after, reverse=True) == expected
                 assert m.scan(prefix, after=after, limit=2, reverse=True) == expected[:2]
+            # Iterating makes the transaction take its own copy of the keys.
             list(t)
 
 
@@ -543,6 +549,7 @@ def test_everybody_has_a_turn(tmp_path: Path) -> None:
         turns = [0] * 12
 
         def append(t: T, who: int) -> None:
+            # The list is cut off, so that it doesn't keep growing.
             t["log"] = (*t.get("log", ())[-300:], who)
 
         def write(who: int) -> None:
@@ -585,6 +592,7 @@ def test_a_process_requests_a_lock_once(d: Dict, monkeypatch: pytest.MonkeyPatch
     d["a"] = 0
 
     def hold() -> None:
+        # Hold the lock that transactions take on "a", and count its waiters after more than three ttls.
         with d.lock(lock_of("a")):
             begun.set()
             wait_until(lambda: d.locks()[0].waiters > 0, "a transaction waits")
@@ -686,6 +694,7 @@ def test_a_body_that_conflicts_with_itself_is_warned_once_and_runs_again(d, face
 
         def body(t, read=read, slip=slip, runs=runs):
             runs.append(read(t))
+            # `slip` increments "a" directly. Do so often enough that the transaction also takes its lock.
             if len(runs) <= LOSSES + 1:
                 slip(d)
             t["b"] = "committed"
@@ -696,8 +705,8 @@ def test_a_body_that_conflicts_with_itself_is_warned_once_and_runs_again(d, face
 
 
 def test_no_error_denies_the_writes_of_a_slip(replidict_dict):
-    """If a transaction fails because its body wrote directly to the dict, the `TransactionConflict` says how often
-    those writes were made. That includes a transaction that runs only once, and one that writes nothing itself."""
+    """If a transaction fails because its body wrote directly to the dict instead of to `t`, the `TransactionConflict`
+    says how often those writes were made."""
     d = replidict_dict
     d["p/a"] = 0
     with pytest.raises(TransactionConflict, match="Those writes were made once"):
@@ -705,6 +714,8 @@ def test_no_error_denies_the_writes_of_a_slip(replidict_dict):
     with pytest.warns(UserWarning, match="with itself"), pytest.raises(TransactionConflict, match="were made 3 times"):
         d.transact(lambda t: d.set("p/a", t["p/a"] + 1), attempts=3)
     assert d["p/a"] == 4
+
+    # In a `with` block, the direct write clears the sub-dict that the transaction has read from.
     with pytest.raises(TransactionConflict, match=r"read 'p/\*' .* were made once"), d.transaction() as t:
         t["b"] = t["p/a"]
         d.sub("p/").clear()
@@ -719,6 +730,7 @@ def test_a_write_before_the_read_is_no_slip(replidict_dict):
         d.setdefault("a", 0)
         t["b"] = t["a"]
         d.transact(lambda inner: inner.set("c", inner["a"]))
+        # After `LOSSES` conflicts, the transaction takes a lock on its keys. Cause one more than that.
         if t["b"] <= LOSSES:
             write_concurrently(d.increment, "a")
 

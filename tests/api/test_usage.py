@@ -53,6 +53,7 @@ def test_writes_continue_and_are_not_counted(d, monkeypatch):
     after every key, and at each pause one key is removed and another is added."""
     d.update({f"old/{number}": 0 for number in range(40)})
     before = d.usage()
+    # Treat the dict as large, and let each look at the clock take a second. The pause itself moves one key.
     monkeypatch.setattr(key_map, "COPY_AT_ONCE", 0)
     monkeypatch.setattr(usage, "perf_counter", itertools.count().__next__)
     monkeypatch.setattr(usage, "yield_gil", lambda: d.set(f"new/{d.revision}", d.pop(next(iter(d)))))

@@ -282,10 +282,14 @@ def test_a_slow_watcher_gets_history_lost(tmp_path: Path) -> None:
                 plain.next(0)
         assert (lost.value.oldest, lost.value.current) == (15, 25)
         assert isinstance(lost.value, LookupError)
+
+        # A new watch can continue after the oldest revision that the error names, but not earlier.
         with d.watch(after=lost.value.oldest) as resumed:
             assert [change.revision for change in available_changes(resumed)] == list(range(16, 26))
         with pytest.raises(HistoryLost):
             d.watch(after=lost.value.oldest - 1)
+
+        # With `resync`, a snapshot replaces the lost changes, and later changes follow it.
         changes = available_changes(resyncing)
         assert [(change.revision, change.kind) for change in changes] == [(25, "snapshot")]
         with d.watch(after=0, resync=True) as from_the_start:

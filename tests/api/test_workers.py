@@ -299,6 +299,7 @@ def test_a_job_that_is_taken_as_the_stop_comes_is_not_run(d):
         wait_until(lambda: seen, "the first job runs")
         with standing_still(d):
             go_on.set()
+            # The two open requests are for the first job and for the next one.
             wait_until(lambda: len(copy_of(d).locks.open) == 2, "the next job is requested")
             worker._begin_stop()
     assert (seen, job_states(d)) == ([1], [("waiting", 0)])
@@ -529,11 +530,13 @@ def test_a_worker_is_unhealthy_while_all_its_threads_are_stuck(caplog, monkeypat
     server = threading.Event()
 
     def handle(job):
+        # Finish the job, and then hang as if a server didn't answer.
         job.done()
         begun.release()
         server.wait(600)
 
     def overrun_the_limit():
+        # Make one more thread run past the time limit of 100 seconds.
         put(d, 1)
         assert begun.acquire(timeout=60)
         cluster.clock.advance(101)
@@ -629,6 +632,7 @@ def test_an_error_after_the_signal_uses_no_attempt(d, in_tasks, caplog):
     signal may be the cause, because systemd and Ctrl-C also signal the programs that a handler has started."""
 
     def handle(job):
+        # The worker's second slot waits for a job. When it stops waiting, `work` has handled the signal.
         wait_for_idle_slots(d)
         os.kill(os.getpid(), signal.SIGTERM)
         wait_for_idle_slots(d, 0)
@@ -759,10 +763,13 @@ def test_a_worker_outlasts_a_minute_without_a_majority_and_a_failover(start):
             put(cluster[old_leader], "meanwhile")
             for _ in range(6):
                 cluster.clock.advance(10)
+                # Each of the worker's two slots has an open request for a job.
                 wait_until(lambda: len(copy_of(d).locks.open) == 2, "the worker asks again")
             cluster.heal()
             wait_until(lambda: seen or job_states(d) == [("failed", 1)], "the job is taken")
             wait_until_no_jobs(d)
+
+            # The failover.
             cluster.kill(old_leader)
             put(cluster[third_node], "afterwards")
             wait_until_no_jobs(cluster[third_node])
@@ -781,10 +788,12 @@ def test_a_job_that_ends_during_an_outage_is_finished_afterwards(start):
             if job.attempts == 1:
                 cluster.partition([0], [1], [2])
                 wait_until(lambda: d.status().leader is None, "the outage is noticed")
+                # With no timeout left, the outage outlasts it at once.
                 core_of(d).timeout = 0
 
         put(d, 1)
         with start(d, handle, {"ttl": 600}):
+            # Wait until the worker has tried to finish the job, or has given up on it.
             wait_until(lambda: seen and (seen[0]._request.sent or not seen[0]._has_job), "the job is being finished")
             core_of(d).timeout = 60
             cluster.heal()

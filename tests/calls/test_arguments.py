@@ -114,6 +114,7 @@ def test_wrong_options(field: Field[Any]) -> None:
     may be 0, the message says so."""
     kind = str(field.type).removesuffix(" | None")
     wrong: list[Any] = ["x", [], math.nan, math.inf, *_WRONG.get(field.name, [])]
+    # None is wrong unless the option's type allows it. The other wrong values depend on the type, too.
     wrong += [None] if kind == field.type else []
     wrong += [-1, True] if kind in ("int", "float") else []
     wrong += [10**5000] if kind == "int" else []
@@ -190,6 +191,7 @@ def test_damaged_file(used: Path, says: str, damage: Any) -> None:
 def test_another_address_on_the_same_directory(tmp_path: Path) -> None:
     """A directory belongs to one node. Opening it with another address raises a `ValueError` that names both."""
     first, second = free_addresses(2)
+    # The first address creates the directory, and the others are refused. None means a node without an address.
     for own, *others in ((None, first), (first, second, None)):
         path = tmp_path / ("networked" if own else "alone")
         with ReplicatedDict[Any, Any](path, address=own) as d:

@@ -80,8 +80,10 @@ PAYMENT = Payment(account="123456789012", pin="1234")
 def test_a_warning_names_the_field_and_the_argument_once(d):
     """If fields of a model would be read back changed, each field gets one warning, which names it and suggests
     `exact=True`. The warning doesn't show the value."""
+    # `Payment` masks its account number, and leaves out its pin, when it is serialized.
     with pytest.warns(UserWarning, match="exact=True") as caught:
         d.sub("a/", type=list[Payment])["k"] = [PAYMENT, PAYMENT]
+    # A second warning for the same fields would be an error here.
     d.sub("b/", type=Payment)["k"] = PAYMENT
     assert sorted(str(each.message).split()[0] for each in caught) == ["Payment.account", "Payment.pin"]
     assert all(each.filename == __file__ and "9012" not in str(each.message) for each in caught)

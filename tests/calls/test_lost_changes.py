@@ -226,7 +226,9 @@ def test_an_update_that_overwrites_another_one(any_dict):
     recommends `increment`. Without a write in between, there is no warning."""
     d = any_dict.sub("a/")
     d["n"] = 0
+    # The last statement is a plain assignment, which is not checked. It leaves 2 + 3.
     assert not warnings_of("d['n'] += 1; d['n'] += 1; d['n'] = d['n'] + d.increment('n')", d)
+    # The increment by 100 comes between the read of 5 and the write of 5 + True.
     [warning] = warnings_of("d['n'] += bool(d.increment('n', 100))", d)
     assert warning.filename == "<program>" and "d.sub('a/').increment('n')" in str(warning.message)
     assert d["n"] == 6

@@ -132,8 +132,10 @@ def test_an_operation_that_nobody_can_read_is_not_sent() -> None:
     """A command with an argument of a wrong type is refused before it is sent. In the log, it would stop every node,
     each time that the node is opened."""
     with pytest.raises(TypeError, match="Acquire has an argument of the wrong type"):
+        # The sixth argument, `wait`, is an int where a bool belongs.
         Write(cmd.Acquire("lock", 1, 2, False, 0, 0, "holder", ""), 64, lambda: None)  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="BreakLock has an argument of the wrong type"):
+        # `Text` is a subclass of str.
         Write(cmd.BreakLock(Text("lock"), 1), 64, lambda: None)
 
 

@@ -267,6 +267,7 @@ def test_no_edit_of_a_list_loses_or_moves_a_field(replidict_dict):
     rng = random.Random(0)
     view = d.sub("v/", type=list[Line], keep_unknown=True)
     for _ in range(300):
+        # Change the counts, drop some items, rename some, add new ones, and shuffle the list.
         stored = [line(name, rng.randint(1, 2), owner=name) for name in rng.sample("abcd", rng.randint(1, 4))]
         edited = [each | {"count": rng.randint(1, 2)} for each in stored if rng.random() < 0.8]
         edited = [each | {"name": each["name"].upper()} if rng.random() < 0.1 else each for each in edited]
@@ -316,10 +317,12 @@ MOVES = {
 def test_a_record_that_is_not_written_back_in_place_is_warned_of(d, move):
     """With `keep_unknown=True`, storing a record that was read under another key, or after removing it, warns that its
     unknown field is lost. Writing it back in place, or writing a new record, gives no warning."""
+    # Each warning is given only once, so forget those of earlier tests.
     d._core.keyspace.warned.clear()
     d = d.sub(f"{move}/")
     d.update({"v/k": line("tea", color="red"), "v/other": B})
     view = d.sub("v/", type=Line, keep_unknown=True)
+    # `Line` has no field "color". The writes up to `setdefault` lose nothing, and must not warn.
     read = view["k"]
     d["v/k"] = line("tea", color="green")
     view.update(k=read, fresh=Line("jam"))
@@ -409,6 +412,7 @@ def test_two_versions_update_the_same_record_at_once():
     def count(node, kind):
         view = node.sub("counts/", type=kind, keep_unknown=True)
         for _ in range(40):
+            # Read this version's only field, and write it back increased by one.
             view["k"] = kind(msgspec.structs.astuple(view.get("k", kind()))[0] + 1)
 
     with Cluster(3, timeout=60) as cluster, ThreadPoolExecutor() as pool:
@@ -418,11 +422,13 @@ def test_two_versions_update_the_same_record_at_once():
 
 def test_a_fields_own_name_beats_its_alias(d):
     """If a stored record has a field under both its name and its alias, the value under the name is used."""
+    # The field `comment` of `Renamed` has the alias "note". A plain dict with the same two keys is left alone.
     labels = {"note": "a", "comment": "b"}
     d["v/k"] = [{"note": "old", "comment": "new", "labels": labels}, {"note": "only"}]
     d["v/invalid"] = [{"note": None, "comment": "new"}]
     view = d.sub("v/", type=list[Renamed])
     assert view["k"] == [Renamed(comment="new", labels=labels), Renamed(comment="only")]
+    # The invalid value under the alias does no harm.
     assert view["invalid"] == [Renamed(comment="new")]
 
 

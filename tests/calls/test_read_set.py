@@ -95,6 +95,7 @@ def test_all_reads_are_from_one_state(tmp_path, history):
     keys = [*(f"{group}/{number}" for group in range(20) for number in range(5)), *range(50)]
 
     def read_from(m, what):
+        # Return what reading the key or prefix `what` gives in the state `m`.
         return sorted((k, v) for k, v in m.items() if str(k).startswith(what)) if what in prefixes else m.get(what)
 
     prefixes = {f"{group}/" for group in range(20)}
@@ -112,6 +113,8 @@ def test_all_reads_are_from_one_state(tmp_path, history):
                         d.pop(rng.choice(keys), None)
                         states.append(d.snapshot())
                 t["run"] = run
+            # Find the states that agree with all reads. If the transaction has committed, the latest state must be
+            # among them.
             fitting = [state for state in states if all(read_from(state, what) == found for what, found in seen)]
             assert fitting and (d.get("run") != run or fitting[-1] is states[-1])
 
@@ -127,11 +130,13 @@ def test_an_outdated_run_on_a_partial_copy_does_not_replace_the_read_barrier(tmp
 
         def body(t):
             if t["a"] == 1:
+                # In the first run, cause a conflict and then take the majority away.
                 write_concurrently(d.set, "a", 0)
                 other.close()
                 wait_until(lambda: node.status().leader is None, "the majority is lost")
             return t["b"]
 
+        # Give each attempt only 50 ms to wait.
         with mock.patch.object(Attempts, "seconds", return_value=0.05), pytest.raises(ReadTimeout):
             d.transact(body)
 
@@ -144,9 +149,12 @@ def test_expired_keys_that_come_back_count_as_changed(replidict_dict, read, earl
     d = replidict_dict
     d.update({"e/1": 1, "e/2": 2})
     machine = copy_of(d).machine
+    # Hide both keys from readers, as if they had expired.
     machine.readable = Hiding(machine.items, ["e/1", "e/2"])
     with pytest.raises(TransactionConflict, match="'e/1' changed"), d.transaction() as t:
+        # With many `earlier` reads, the transaction checks the history instead of comparing each key.
         assert not any(map(t.get, [*range(earlier), "e/1"]))
+        # The keys reappear.
         machine.readable = machine.items
         read(t)
 
@@ -160,6 +168,7 @@ def test_a_removal_is_noticed_if_the_history_had_only_a_part_of_its_revision(rep
     changes_after = history.changes_after
 
     def while_it_adds_pieces(revision):
+        # Delete two keys in one revision, but hide the last change, the removal of "c", from the reader.
         d.delete_many(["b", "c"])
         return changes_after(revision)[:-1]
 
@@ -172,6 +181,8 @@ def test_a_removal_is_noticed_if_the_history_had_only_a_part_of_its_revision(rep
 
 
 def test_scans_of_an_idle_dict_do_not_send_the_earlier_reads_to_the_node(tmp_path):
+    """If nothing is written meanwhile, a transaction's scans on a client without a local copy don't send its earlier
+    reads to the node to be checked. `_expected` would build that list."""
     with (
         alone(tmp_path / "d", "connected-none", options=QUICK, timeout=60) as d,
         mock.patch.object(RemoteReadSet, "_expected", autospec=True, side_effect=RemoteReadSet._expected) as sent,
@@ -215,8 +226,10 @@ def test_a_partial_copy_notices_removals_after_many_reads(tmp_path, others):
     with alone(tmp_path / "d", "connected-part", options=QUICK, timeout=60) as d:
         d.update(a1=1, a2=2)
         with pytest.raises(TransactionConflict, match="'a1' changed"), d.transaction() as t:
+            # After this many reads, the transaction checks the history of changes instead of comparing each key.
             assert t["a1"] and not any(t.get(f"a/{number}") for number in range(2 * FEW_KEYS))
             write_concurrently(d.delete_many, ["a1", "a2"])
+            # With `MIRRORED_ENTRIES` other writes, the removal has left that history.
             d.update({f"c/{number}": 0 for number in range(others)})
             t.get("a2")
 
@@ -233,10 +246,12 @@ def test_an_absent_key_that_comes_and_goes_during_a_read_is_noticed(monkeypatch,
     d.update(flag=True, status="busy")
 
     def read():
+        # Read another key, and remove the flag right afterwards, as the node's thread might.
         status = machine.find("status")
         machine.items.pop("flag", None)
         return status
 
+    # Pause the node, and pretend that it is applying the next revision. The removed flag is put back at the end.
     with (
         standing_still(d),
         mock.patch.object(machine, "revision", machine.revision + 1),
@@ -256,5 +271,6 @@ def test_a_scan_of_all_keys_that_shows_an_unfinished_entry_must_fit_the_earlier_
         assert t["a"] == 1
         settled = machine.settled
         write_concurrently(d.update, {"a": 2, "b": 2})
+        # Fake a scan that returns the new values together with the revision before them.
         with mock.patch.object(Keyspace, "pairs", return_value=(settled, [*machine.items.items()])):
             t.scan()

@@ -70,6 +70,7 @@ def test_a_waiter_keeps_its_place_however_slow_those_before_it_are():
             await asyncio.sleep(2 * LOCK_TTL if runs.count(number) > 1 else 0)
 
         async with asyncio.TaskGroup() as group:
+            # One transaction takes the lock and holds it for three ttls. Five others line up behind it.
             group.create_task(take_a_turn(d, lambda t: t.get("p/a"), seconds=3 * LOCK_TTL, timeout=100))
             await until_locked(d)
             for number in range(5):
@@ -84,11 +85,13 @@ def test_a_thread_that_stalls_past_its_deadline_leaves_nothing_behind(replidict_
     """If a transaction's thread stalls past its deadline just before it queues for a lock or requests it, no request or
     waiter is left behind."""
     copy = copy_of(replidict_dict)
+    # `Turns` takes the locks of one transaction. A `Line` is the queue of this process's waiters for one lock.
     turns = Turns(ThreadWaiter(copy), copy.clock() + 3600)
     turns.wanted.add("replidict.transact a")
     original = getattr(Line, step)
 
     def stall(*arguments):
+        # Let the deadline pass, and the node's thread notice it, just before this step.
         turns._deadline = 0
         copy.call_and_wait(turns._leave_if_late)
         original(*arguments)
@@ -112,6 +115,7 @@ def test_a_call_that_loses_in_its_turn_does_not_deadlock():
 
         async def first(t):
             runs.append((t.increment("a"), t.increment("b")))
+            # Lose enough conflicts to take the locks, and then lose one more while holding them.
             if len(runs) <= LOSSES:
                 await write_concurrently(d.update, {"a": 0, "b": 0})
             elif len(runs) == LOSSES + 1:
@@ -119,6 +123,7 @@ def test_a_call_that_loses_in_its_turn_does_not_deadlock():
                 runs.append(write_concurrently(d.set, "a", 0))
                 await asyncio.sleep(0)  # that write is sent before the commit, but is not applied yet
 
+        # Node 0 starts that transaction. Once it holds both locks, each node starts its competing call.
         if node == 0:
             calls = [asyncio.create_task(d.transact(first, timeout=100))]
         while len(d.locks()) < 2:

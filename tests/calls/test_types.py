@@ -432,6 +432,8 @@ STEPS = st.tuples(st.sampled_from("uv"), st.sampled_from(sorted(CALLS)), st.samp
 @settings(max_examples=50, deadline=None)
 @given(steps=st.lists(STEPS, max_size=12))
 def test_views_of_a_transaction_behave_as_dicts(whole, steps):
+    """In a transaction, views of two sub-dicts give the same results as two plain dicts for random calls. The commit
+    stores their keys under the right prefixes, and leaves other keys alone."""
     whole.clear()
     whole.update({"u/a": 1, "v/b": 2, 5: 0})
     models = {"u": Model(a=1), "v": Model(b=2)}

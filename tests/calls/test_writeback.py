@@ -167,6 +167,7 @@ def test_only_changes_are_stored(d):
 def test_a_deleted_key_stays_deleted(d):
     """With `writeback=True`, a key that the body has deleted stays deleted, even if a running loop then changes its
     value."""
+    # The fixture has stored "ann" and "takings". The loop deletes "bob" while it is at "ann", and still visits him.
     d["bob"] = {}
     with d.transaction(writeback=True) as t:
         for key, account in t.items():
@@ -182,6 +183,7 @@ def test_a_loop_does_not_bring_back_a_replaced_value(d):
     d["bob"] = {}
     with d.transaction(writeback=True) as t:
         for value in t.values():
+            # This is the fixture's first value, so the loop has yet to reach "bob".
             if value == {"balance": 50}:
                 t["bob"] = None
         assert t["bob"] is None
@@ -195,6 +197,7 @@ def test_a_retry_begins_with_new_objects(d):
     def body(t):
         pay(t)
         if conflicts:
+            # Only in the first run, another write sets the takings to 100.
             conflicts.pop()("takings", 100).result()
 
     d.transact(body, writeback=True)
@@ -377,6 +380,7 @@ def test_in_doubt_writeback_stores_and_the_default_is_silent(tmp_path, salt, mak
         value = t["k"]
         value.balance = 1
 
+    # With a salt, the codec never gives the same bytes twice. `Account` has an `==`, and `Plain` has none.
     with ReplicatedDict(tmp_path / "pickles", codec=Pickles(salt), options=QUICK, timeout=60) as d:
         d["k"] = make()
         d.transact(lambda t: bool(t["k"]))

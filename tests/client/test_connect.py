@@ -109,6 +109,7 @@ def test_wrong_credentials_get_nothing(tmp_path, certificates, sent):
         ]:
             with pytest.raises(SecurityError, match=address):
                 connect(address, **how)
+    # The second byte of a message is its tag. Only the clients' own `Connect` messages were sent.
     assert not [body for body in sent if body[1] != msg.Connect.__struct_config__.tag]
 
 
@@ -157,6 +158,7 @@ def test_failover_to_members_that_it_has_learned(tmp_path):
 def test_a_process_with_a_token_returns_to_its_address(tmp_path, monkeypatch):
     """A client with a token leaves its node while that node hangs, and returns when the node recovers. It keeps its
     lock throughout."""
+    # Let the client probe its first node without pauses, and return as soon as that answers at all.
     monkeypatch.setattr(way_back, "PROBE_SECONDS", 0.0)
     monkeypatch.setattr(way_back, "BETWEEN_PROBES", (0.0, 0.0))
     monkeypatch.setattr(way_back, "PROMPT", LONG)
@@ -247,10 +249,13 @@ def test_a_cluster_that_was_rolled_back(tmp_path, how, writes):
     [address, elsewhere] = free_addresses(2)
     with single_node(path, address) as (node, _):
         node["a"] = 0
+    # Copy the directory, and let the copy's log diverge. It listens elsewhere, so no client reaches it.
     shutil.copytree(path, tmp_path / "old")
     with single_node(tmp_path / "old", address, listen=elsewhere) as (node, _):
         for number in range(writes):
             node["b"] = number
+
+    # The client sees twenty writes on the original.
     serving = partial(open_attachable if how == "attach" else ReplicatedDict, path, address=address)
     with ExitStack() as stack:
         with serving():
@@ -258,6 +263,8 @@ def test_a_cluster_that_was_rolled_back(tmp_path, how, writes):
             d.on_stop((stopped := []).append)
             for number in range(20):
                 d["a"] = number
+
+        # The node comes back from the copy.
         shutil.rmtree(path)
         (tmp_path / "old").rename(path)
         stack.enter_context(serving())
@@ -302,18 +309,22 @@ def test_a_killed_attached_process_leaves_no_session(tmp_path):
 
 def test_a_renewal_overtakes_what_is_stuck(tmp_path, monkeypatch):
     """A client's lease is still renewed when no command on its main connection gets through."""
+    # Make a renewal due, and overdue, almost at once. The client sends an overdue one by another route.
     monkeypatch.setattr(leases, "RENEW_AFTER", 0.001)
     monkeypatch.setattr(leases, "OVERDUE_AFTER", 0.001)
     with single_node(tmp_path / "n", secret=SECRET) as (_, address), connect(address, secret=SECRET) as d:
         copy = copy_of(d)
         lease, _ = copy.leases.ask(LONG)
         wait_until(lambda: lease.granted, "the lease is granted")
+        # From now on, commands on the main connection are silently dropped.
         copy.call_and_wait(lambda: monkeypatch.setattr(link_of(copy), "send", lambda command: True))
         stuck_at = copy.clock()
         wait_until(lambda: lease.counts_from > stuck_at, "the lease is renewed")
 
 
 def test_connect_needs_level_4(tmp_path, monkeypatch):
+    """`connect` fails with an error that names both levels if the cluster's feature level is below 4."""
+    # Make the node behave like release 0.3.0, which has level 3.
     monkeypatch.setattr("replidict.node.feature_level.THIS", Release(3, "0.3.0"))
     monkeypatch.setattr("replidict.node.feature_level.OLDEST", Release(3, "0.3.0"))
     with single_node(tmp_path / "n") as (node, address):
@@ -366,10 +377,12 @@ def test_sending_the_state_does_not_hold_up_the_node(tmp_path, monkeypatch, sent
     with single_node(tmp_path / "n") as (node, address):
         node.update(dict.fromkeys(range(20)))
         raft_node = node_of(node)
+        # Mark each step of the node in the list of sent messages.
         raft_node.call_and_wait(lambda: setattr(raft_node, "after_step", (lambda: sent.append(b"step"),)))
         with connect(address) as d:
             assert len(d) == 20
     # "R" stands for a message with a chunk of the state, and "." for a step of the node.
+    # A `Rows` message begins with the bytes 93 04: an array of three items, and its tag.
     order = "".join("." if body == b"step" else "R" for body in sent if body == b"step" or body[:2] == b"\x93\x04")
     assert order.count("R") == 21 and "RR" not in order
 
@@ -396,6 +409,7 @@ def test_a_forked_child_has_its_own_connection(tmp_path):
 def test_a_forked_child_waits_while_its_copy_is_arriving(tmp_path, monkeypatch):
     """A forked child's first read waits for its local copy for as long as data keeps arriving, even beyond the
     timeout."""
+    # Each of the three keys is sent in a message of its own.
     monkeypatch.setattr(log_feed, "CHUNK_BYTES", 1)
     with single_node(tmp_path / "n") as (node, address), connect(address) as d:
         node.update(dict.fromkeys(range(3)))
@@ -407,6 +421,7 @@ def test_a_forked_child_waits_while_its_copy_is_arriving(tmp_path, monkeypatch):
                 copy.clock = lambda: now[0]
 
                 def on_message(message):
+                    # On the child's fake clock, each of these messages takes ten times the timeout.
                     if isinstance(message, msg.Rows):
                         now[0] += 10 * LONG
                         time.sleep(0.1)

@@ -108,8 +108,10 @@ def test_the_clock_stops_during_each_pause():
     """`RunningClock` runs for at most one second after each step here, and treats the rest of a gap as a pause. That
     includes the time after the last step."""
     clock = RunningClock(100)
+    # The steps at 110 and 120 come 8 and 9 seconds late.
     pauses = [clock.step(now, 1) for now in (100, 101, 110, 120)]
     assert pauses == [0, 0, 8, 9]
+    # Each time on the process's clock, with the same time after the pauses are subtracted.
     running = {101.5: 101.5, 105: 102, 110.5: 102.5, 115: 103, 120.5: 103.5, 130: 104}
     assert {moment: clock.at(moment) for moment in running} == running
 
@@ -118,6 +120,8 @@ def test_a_forgotten_pause_makes_nothing_look_older():
     """`RunningClock` remembers only `PAUSES_KEPT` pauses. A moment before those must not seem older because of the
     pauses that it has forgotten."""
     clock = RunningClock(0)
+    # Every ten seconds, the process runs for one second and is paused for nine.
     for step in range(2 * PAUSES_KEPT):
         clock.step(10 * step, 1)
+    # Only the seconds of running between the remembered pauses count towards the age of moment 0.
     assert clock.now - clock.at(0) == PAUSES_KEPT - 1

@@ -149,6 +149,7 @@ def test_other_writes_send_nothing_but_progress(node, connect, monkeypatch):
                 pass
         wait_until(lambda: watch.next(0) is None and watch.revision == d.revision == node.revision, "pings move it on")
         kinds = [type(each).__name__ for each in effects if type(each).__name__ not in ("LeaseState", "BatchOutcome")]
+        # The rate is at most five messages per second, with three to spare.
         assert set(kinds) == {"Progress"} and len(kinds) <= 5 * (time.monotonic() - began) + 3
 
 
@@ -202,8 +203,10 @@ def test_nothing_piles_up_for_a_process_that_stops_reading(tmp_path, address):
         node.update({f"large/{number}": bytes(100_000) for number in range(300)})
         d.barrier()
         feed = feed_of(node)
+        # Ask the node for all 30 MB of keys and values, without waiting for the answer.
         scan = QueryRead(lambda: None, Pairs(None))
         copy_of(d).call_and_wait(lambda: (copy_of(d).reads.submit(scan), copy_of(d).reads.step()))
+        # The client stops reading.
         with standing_still(d):
             for number in range(200):
                 node.update({f"flags/{number % 7}": number, "users/1": bytes(100_000)})
@@ -438,8 +441,10 @@ async def test_a_new_watch_needs_no_changes_since_the_last_ping(tmp_path, monkey
         ReplicatedDict.connect(d.status().address, timeout=60, **credentials()) as other,
     ):
         for number in range(3):
+            # Make more changes than the history holds, to keys that `d` doesn't copy and so doesn't hear of.
             other.update(dict.fromkeys(range(10), number))
             with closing((d.aio if awaited else d).watch("a", snapshot=snapshot)) as watch:
+                # The same steps serve an asyncio watch and a blocking one, which is read in a thread.
                 take = watch.next if awaited else partial(asyncio.to_thread, watch.next)
                 async with watch if awaited else nullcontext():
                     assert not snapshot or (await take(60)).kind == "snapshot"
@@ -462,6 +467,8 @@ def test_a_watch_resumes_as_far_back_as_the_history_of_the_node(node, address):
 
 
 def test_a_watch_does_not_keep_the_values_that_it_has_returned(node, connect):
+    """A client without a local copy forgets the changes that its watch has returned. After ten changes, its history
+    holds only the last one."""
     with connect(False).watch(prefix="users/") as watch:
         for number in range(10):
             node[f"users/{number}"] = number
@@ -543,6 +550,7 @@ async def test_a_new_watch_does_not_skip_a_change_to_a_value_that_was_then_read_
         ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60, **credentials()) as node,
         ReplicatedDict.connect(address, copy="flags/", timeout=60, **credentials()) as d,
     ):
+        # While the client is paused, "flags/a" is written, and ten more changes push that write out of the history.
         with standing_still(d):
             node["flags/a"] = 1
             node.update(dict.fromkeys(range(10)))
@@ -580,12 +588,15 @@ def test_a_follower_asks_again_after_its_query_has_failed(node, connect, monkeyp
 
 
 def test_a_watch_resumes_after_a_revision_that_the_process_has_not_heard_of_yet(tmp_path, address):
+    """A client without a local copy can start a watch after a revision that it hasn't heard of yet, even if the node's
+    history no longer reaches back to the last revision that the client knows."""
     options = Options(history_entries=5)
     with (
         ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60, **credentials()) as node,
         ReplicatedDict.connect(address, copy=False, timeout=60, **credentials()) as d,
     ):
         node.update(dict.fromkeys(range(10)))
+        # Start the watch just before the write of "flag".
         with d.watch("flag", after=node.set("flag", 1) - 1) as watch:
             assert watch.next(60).events[0].value == 1
 
@@ -607,6 +618,7 @@ def test_the_first_status_is_not_left_over_from_an_earlier_connection(node, conn
 def test_a_process_notices_that_its_keys_are_still_arriving(node, connect, monkeypatch):
     """While a client downloads its keys again after reconnecting, `is_receiving_state` is true, and afterwards it is
     false. That flag keeps the client from timing out or leaving its node."""
+    # Make a reconnecting client download all its keys again, in several messages.
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 1000)
     monkeypatch.setattr(PartialCopy, "_resume", lambda self: None)
     node.update({f"flags/{number}": number for number in range(100)})
@@ -614,6 +626,7 @@ def test_a_process_notices_that_its_keys_are_still_arriving(node, connect, monke
     copy = copy_of(d)
     on_message = copy_of(d).on_message
     arriving = []
+    # Record the flag after each message, and force a reconnect.
     monkeypatch.setattr(copy, "on_message", lambda it: (on_message(it), arriving.append(copy.is_receiving_state)))
     copy.call_and_wait(lambda: copy.link.move_on("it is told to"))
     d.barrier()

@@ -106,6 +106,7 @@ def test_all_keys_are_sent_if_the_history_is_too_short(node, d, values, monkeypa
         for number in range(30 if forgotten == "changes" else 0):
             node["flags/a"] = number
     d.barrier()
+    # `values` lists the values that the client has downloaded: those of all three remaining keys.
     assert len(d) == len(values) == 3 and d.ttl("shop/c") > 3000
 
 
@@ -119,6 +120,7 @@ def test_a_running_program_gets_added_rights(node, d, values, meanwhile):
         with meanwhile(d):
             node.update_token("shop", write=["shop/", "flags/"])
         wait_until(lambda: "flags/a" in [*d], "it has the new keys")
+        # `values` lists the values that the client has downloaded: only that of "flags/a".
         assert [*d][:3] == ["shop/a", "flags/a", "shop/b"] and len(values) == 1
         d.set("flags/b", 2, fence=held)
         assert watch.next(60).events[0].key == "flags/b"
@@ -161,6 +163,7 @@ def test_a_program_on_an_old_secret_says_so(node, open_node, caplog):
     the node still accepts that secret or not."""
     with ReplicatedDict.connect(node.status().address, secret=SECRET, timeout=60) as d:
         node.close()
+        # The node restarts with only a new secret, then with both secrets, and then with the new one first.
         with open_node("the new secret"):
             wait_until(lambda: d.status().old_secret and "different secrets" in caplog.text, "it is refused")
         with open_node([SECRET, "the new secret"]):
@@ -177,10 +180,12 @@ def test_a_transaction_that_scans_gets_its_turn(node, d, connect, scanner):
     orders = []
 
     def add_up(t):
+        # During each run, another client adds an order, which causes a conflict unless that client has to wait.
         total = len([*t.scan("shop/orders/")])
         web.barrier()
         orders.append(order := pool.submit(web.transact, lambda t: t.set(f"shop/orders/{total}", 1)))
         wait_until(lambda: order.done() or node.status().waiting, "the order is taken, or waits")
+        # A write outside the scanned prefix must commit without waiting.
         web.transact(lambda t: t.set("shop/other", total), attempts=2)
         t["shop/total"] = total
 
@@ -202,7 +207,9 @@ def test_renewals_do_not_wait_for_a_download(node, d, monkeypatch):
     with d.lock("shop/lock", ttl=4) as held:
         with monkeypatch.context() as stalled:
             with disconnected(d):
+                # The node sends the reconnected client no keys, as if its send buffer were full.
                 stalled.setattr(EffectFeed, "_has_room", lambda self: False)
+            # Wait for five seconds of the cluster's time.
             node.set("timer", 1, ttl=5)
             wait_until(lambda: "timer" not in node, "the ttl has passed")
         d.set("shop/a", 2, fence=held)
@@ -218,6 +225,7 @@ def test_a_new_program_is_not_refused_by_a_node_that_lags(node, monkeypatch, wri
     take_rights = PartialCopy._take_rights
 
     def catch_up(copy):
+        # Update the token while the client handles its first message. With `moves`, it also has to connect again.
         if not copy.has_state:
             pool.submit(node.update_token, "shop", write=write).result()
             if moves:

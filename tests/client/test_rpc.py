@@ -156,6 +156,7 @@ def test_what_clients_give_is_checked(tmp_path: Path, monkeypatch: pytest.Monkey
 
 def test_stored_as_the_program_would(node: Dict, client: Client) -> None:
     """Keys and values from clients are stored as the program would encode them, however the client did."""
+    # In MessagePack, these are the number 1 in eight bytes, and the str "k" with a separate length byte.
     one = b"\xcf" + (1).to_bytes(8, "big")
     text = b"\xd9\x01k"  # not the shortest encodings
     client.request(msg.SetRequest, one, text)
@@ -216,6 +217,7 @@ def test_a_client_that_goes_half_way(node: Dict, client: Client) -> None:
 
 def test_a_client_that_goes_before_the_first_piece(node: Dict, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a client disconnects while its backup is still being made, the node stops making it."""
+    # Slow the backup down to one row per second, so that it would take five minutes.
     monkeypatch.setattr(snapshot, "CHECK_ROWS", 1)
     monkeypatch.setattr(snapshot, "PAUSE", 1.0)
     node.update(dict.fromkeys(range(300), 1))
@@ -286,6 +288,8 @@ def test_without_a_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
             client.request(msg.GetRequest, key, True)
         with pytest.raises(NotCommitted, match="no leader could be reached"):
             client.request(msg.JoinRequest, "127.0.0.1:1", "0" * 32, True, *THIS)
+
+        # Twenty writes occupy all 16 threads of the node's pool, and four of them are queued.
         waiting = [stack.enter_context(client_of(node, timeout=600)) for _ in range(20)]
         pool = stack.enter_context(ThreadPoolExecutor(20))
         stack.callback(node.close)  # ends the writes if an assertion fails
@@ -299,9 +303,13 @@ def test_without_a_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
             assert found.value == encode("value")
             assert other.request(msg.GetStatusRequest).status.leader is None
             assert len(other.request(msg.GetMembersRequest).members) == 3
+
+        # One more write times out in the queue. The client waits long enough to get the node's own error.
         monkeypatch.setattr(client_module, "GRACE", 60.0)
         with pytest.raises(NotCommitted, match=r"too busy to begin the request within 0\.3 s"):
             client.request(write)
+
+        # If a client disconnects, its queued request is withdrawn.
         with client_of(node, timeout=600) as leaving_client:
             leaving_client._send(write)
             wait_until(lambda: len(wait_pool._work) == 5, "one more waits")
@@ -313,6 +321,7 @@ def test_without_a_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
 
 def test_clients_that_never_read_hold_up_nobody(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """While more clients than a pool has threads don't read their answers, others are still served."""
+    # Keep the node from disconnecting the stalled clients, or refusing them for lack of memory.
     monkeypatch.setattr(admission, "STALL_MAX", 600.0)
     monkeypatch.setattr(admission, "BYTES_MAX", 1024 * MiB)
     options = Options(max_key_bytes=MiB, max_value_bytes=4 * MiB)
@@ -322,6 +331,8 @@ def test_clients_that_never_read_hold_up_nobody(tmp_path: Path, monkeypatch: pyt
         for number in range(20):
             nodes[0][f"{number}" + "x" * (MiB - 100)] = 1
         stalled_clients = [stack.enter_context(client_of(nodes[0])) for _ in range(request_handler.POOLS["lists"] + 4)]
+        # Each client sends eight requests with huge answers, and reads none. There is one client that lists keys for
+        # each thread of that pool, and four more read the large value.
         for place, each in enumerate(stalled_clients):
             for number in range(1, 9):
                 linearizable = number % 2 == 0
@@ -330,6 +341,8 @@ def test_clients_that_never_read_hold_up_nobody(tmp_path: Path, monkeypatch: pyt
                     request = msg.ListKeysRequest(number, 600.0, "", None, 99, linearizable)
                 each._socket.sendall(frame(peer_messages.encode(request)))
         wait_until(lambda: has_full_send_queue(nodes[0]), "a send queue is full")
+
+        # New clients can still write and read. Each stores the key "anew".
         for _ in range(3):
             exercise_new_client(nodes[0])
             del nodes[0]["anew"]
@@ -353,6 +366,8 @@ def test_threads_go_when_there_is_nothing_to_do(tmp_path: Path, monkeypatch: pyt
                     lambda: len(client_threads(nodes[0])) <= 3, "idle threads have ended, and no more were started"
                 )
         wait_until(lambda: client_threads(nodes[0]) == [], "the threads are gone")
+
+        # Even if idle threads would stay for five minutes, closing the node doesn't wait for them.
         monkeypatch.setattr(threads, "IDLE", 300.0)
         exercise_new_client(nodes[0])
         begun = time.monotonic()
@@ -397,6 +412,7 @@ def test_an_address_that_hangs(tmp_path: Path) -> None:
             pass
     except OSError:
         pytest.skip("this machine has no IPv6")
+    # The node listens on the IPv6 address of localhost. On the IPv4 address, a socket listens but never answers.
     with (
         ReplicatedDict[Any, Any](tmp_path, address=f"[::1]:{port}") as node,
         socket.create_server(("127.0.0.1", port)),

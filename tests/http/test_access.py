@@ -91,6 +91,8 @@ def test_every_route_inside_and_outside_the_prefixes(both, caplog):
         assert [lock["name"] for lock in client.get("/locks").json()["locks"]] == ["app/lock"]
         assert client.get("/kv/other/key", headers=bearer(OWN)).text == HIDDEN
         assert protected_state(d) == before
+
+        # Forge a token by changing its last character.
         forged = token[:-1] + "01"[token[-1] == "0"]
         assert_problem(client.get("/kv", headers=bearer(forged)), "bad-token")
         d.revoke_token("app")
@@ -104,6 +106,7 @@ def test_streams_show_only_what_may_be_read_and_end_with_their_token(both, monke
     monkeypatch.setattr(streams, "EVERY", 0.05)
     monkeypatch.setattr(streams, "CHECK_SECONDS", 0.05)
     d, token = both
+    # Create a schedule that the token may see, one that it may not, and a malformed one.
     for prefix, name in {"app/jobs/": "nightly", "other/jobs/": HIDDEN}.items():
         d.queue(prefix).schedule(name, "job", every=9_000_000_000).close()
     d["app/jobs/.schedules/not a record"] = {"when": 1}
@@ -121,6 +124,8 @@ def test_streams_show_only_what_may_be_read_and_end_with_their_token(both, monke
         d._core.run(lambda waiter: waiter.write(Prepared(cmd.Put(encode_key("other/key"), b"\xc1"), 1), 60))
         d.update({"other/number": 3, "flags/beta": False})
         assert [event["key"] for event in watch.message()["events"]] == ["flags/beta"]
+
+        # The status page shows only the token's own locks, queues and schedules.
         while not (page := live.message())["locks"] or not page["schedules"]:
             pass
         assert HIDDEN not in json.dumps(page) and not page["status"]["digest"]
@@ -128,6 +133,8 @@ def test_streams_show_only_what_may_be_read_and_end_with_their_token(both, monke
         assert [(each["prefix"], each["name"]) for each in page["schedules"]] == [("app/jobs/", "nightly")]
         while not unrestricted_live.message()["failed_jobs"]:
             pass
+
+        # Revoking the token ends its three streams, even the idle one.
         d.revoke_token("app")
         d["app/key"] = "later"
         for stream in (watch, idle):
@@ -203,10 +210,12 @@ def test_a_token_cannot_take_all_streams(d, path, monkeypatch):
 def test_a_token_cannot_take_all_threads():
     """One access token can't fill a thread pool's queue: its third call is refused, while calls with another token and
     with the port's own still run."""
+    # One call can run and three can wait, so there are four places.
     bulkhead = limits.Bulkhead("test", 1, 3)
     proceed = threading.Event()
 
     async def call(token_id):
+        # The ID None stands for the port's own token.
         acting_for.set(token_id)
         return await bulkhead.run(proceed.wait, 0)
 
@@ -248,10 +257,13 @@ def test_a_token_cannot_fill_the_memory_with_unread_responses(d, monkeypatch):
         def status(shown):
             return request(port, "GET", "/kv/small", headers=bearer(shown))[0]
 
+        # Wait until the large response has begun to arrive, but leave it unread.
         slow.socket.recv(1, socket.MSG_PEEK)
         assert [*map(status, (token, other, OWN))] == [503, 200, 200]
         d["small"] = 2
         assert watch.event() is None
+
+        # Now the slow client reads its response.
         assert json.loads(slow.answer()[1]) == large
         wait_until(lambda: status(token) == 200, "the token is served again")
 
@@ -260,6 +272,7 @@ def test_a_token_cannot_fill_the_memory_with_unread_responses(d, monkeypatch):
 def test_parsed_bodies_use_only_a_share_of_the_memory(d, monkeypatch, method, path):
     """A JSON request body counts towards the memory limit with the size that it may have after parsing. A token that
     has used up its share gets 503, while the port's own token is still served."""
+    # Shrink the memory for bodies, so that one token's share holds only two parsed bodies of 200 bytes.
     monkeypatch.setattr(limits, "MIN_ROOM", 0)
     monkeypatch.setattr(app, "Bodies", lambda _: limits.Bodies(1000))
     body = '{"operations": []}'.ljust(200)
@@ -269,6 +282,7 @@ def test_parsed_bodies_use_only_a_share_of_the_memory(d, monkeypatch, method, pa
     proceed = threading.Event()
 
     async def held_up(write):
+        # Delay the write, so that its body stays in memory.
         waiting.append(write)
         while not proceed.is_set():
             await asyncio.sleep(0.005)
@@ -294,6 +308,7 @@ def test_a_watch_follows_the_updates_of_its_token(both):
         for _ in range(2):  # the first change makes the stream look at its token
             d.update({"other/number": 3, "flags/beta": False})
             events = watch.message()["events"]
+        # The last message includes the key under the added prefix "other/".
         assert len(events) == 2
 
 

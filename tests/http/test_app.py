@@ -322,6 +322,7 @@ def test_a_page_is_never_huge(d: Dict, client: TestClient, monkeypatch: pytest.M
     """A page of long keys ends early, and the next page continues after its last key."""
     monkeypatch.setattr(app_module, "MAX_PAGE_BYTES", 1000)
     d.update({f"{number}" * 600: 1 for number in range(5)})
+    # Two keys of 600 bytes fill a page.
     first = client.get("/kv").json()
     assert [key[0] for key in first["keys"]] == ["0", "1"]
     assert [key[0] for key in client.get("/kv", params={"after": first["next"]}).json()["keys"]] == ["2", "3"]
@@ -637,6 +638,7 @@ def test_labels_are_few(client: TestClient) -> None:
             client.get(path)
             client.request(f"{letter}X", path)
     names = {labels for name, labels in samples_of(client) if name == "replidict_http_requests_total"}
+    # Two methods (GET and any unknown one) times three routes.
     assert len(names) <= 6
 
 

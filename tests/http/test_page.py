@@ -51,6 +51,7 @@ def test_the_page_is_served_with_a_strict_policy(client: TestClient) -> None:
     answer = client.get("/")
     assert answer.headers["Content-Type"] == "text/html; charset=utf-8"
     tags = Tags(answer.text).found
+    # Collect the files that the page's tags refer to. Each must be one of the files in `FILES`.
     loaded = {str(attributes.get("src") or attributes.get("href")) for tag, attributes in tags if tag != "a"}
     loaded = (loaded - {"None"}) | {f"page/{name}" for name in FILES if name != "index.html"}
     assert len(loaded) == len(FILES) - 1
@@ -68,6 +69,7 @@ def test_the_page_is_served_with_a_strict_policy(client: TestClient) -> None:
 def test_the_page_needs_no_other_host_and_nothing_inline() -> None:
     """The files refer to no other host, and the page has no inline script, style or event handler."""
     for name, text in FILES.items():
+        # Outside comments, the only URL allowed is the name of the SVG namespace, which is never fetched.
         assert set(re.findall(r"(?:https?:)?//[\w.]+[^\s\"']*", re.sub(r"(?m)(^|\s)// .*$", "", text))) <= {
             SVG_NAMESPACE.replace("http:", ""), SVG_NAMESPACE,
         }, name  # fmt: skip
@@ -147,9 +149,11 @@ def test_an_open_page_counts_the_keys_rarely(d, monkeypatch):
     that hasn't changed is not counted again at all."""
     now = [0.0]
     count = prefixes.largest_prefixes_of
+    # The last item of `now` is the fake time. Each count advances it by one second.
     monkeypatch.setattr(prefixes, "clock", lambda: now[-1])
     monkeypatch.setattr(prefixes, "largest_prefixes_of", lambda *given: now.append(now[-1] + 1) or count(*given))
     largest = prefixes.LargestPrefixes(d)
+    # Each round adds a key at this time. The result at second 50 is still that of the first count.
     for at, keys in ((0, 1), (50, 1), (52, 3)):
         d[f"a/{at}"] = 0
         now.append(at)

@@ -275,6 +275,8 @@ def test_keys_are_browsed_and_values_read_on_request(d: Dict, port: int, chromiu
         browser.click("#more")
         wait_until(lambda: len(browser.texts("#keys button")) == 40, "so is the second", 30)
         assert browser.texts("#keys pre") == []
+
+        # Open two values, and close the first again.
         browser.click("#keys li:nth-child(1) button")
         browser.shows("#keys pre", "<img src=x onerror=alert(1)>")
         browser.shows("#keys .value p", "expires in 4 min")
@@ -282,6 +284,8 @@ def test_keys_are_browsed_and_values_read_on_request(d: Dict, port: int, chromiu
         browser.shows("#keys pre", '"<b>User 1</b>"')
         browser.click("#keys li:nth-child(1) button")
         wait_until(lambda: len(browser.texts("#keys pre")) == 1, "it is closed again", 30)
+
+        # Bytes are shown in hex. A browser can't request the key "..", so the page points to the command.
         for prefix, shown in (("a b", "00 ff"), ("..", "replidict get"), ("none", "")):
             browser.type("#prefix", prefix)
             browser.click("#browse button")
@@ -402,6 +406,7 @@ def test_prefixes_and_programs_are_shown_as_text(tmp_path, chromium, monkeypatch
 def test_the_share_of_a_growing_prefix_does_not_shrink_between_counts(d, port, chromium, monkeypatch):
     """The page compares a prefix's size at the last count with the dict's size at that time. So a prefix that holds all
     keys still shows 100% after the dict has grown."""
+    # The keys are counted only once: the pause before the next count is practically endless.
     monkeypatch.setattr("replidict.http.prefixes.PAUSE_FACTOR", 1e12)
     d["cache/0"] = 0
     with tab(chromium) as browser:

@@ -90,6 +90,7 @@ def test_slow_requests(hurried: None, d: Dict, port: int) -> None:
     is written."""
     heads = [b"G", b"GET /kv/k HTTP/1.1\r\nHost: local"]
     bodies = [put("/kv/k", b"abc", length=10), put("/kv/k", b"", "Expect: 100-continue", length=1)]
+    # The first client sends one complete request before its incomplete one.
     with clients(port, [GET + b"GET", *heads, *bodies]) as slow:
         assert slow[0].problem() == "key-absent"
         for client in slow:
@@ -108,9 +109,11 @@ def test_a_body_that_trickles_in(hurried: None, port: int) -> None:
 
 def test_idle_connections_stay(hurried: None, port: int) -> None:
     """An idle connection is not treated as a slow one, even before its first request or after an early answer."""
+    # The first client sends nothing, the second a whole request, and the third is answered before it has sent its body.
     with clients(port, [b"", GET, put("/unknown", length=1)]) as (unused, used, early):
         assert used.answer()[1] and early.answer()[1]
         early.send(b"x")
+        # Let the time limit for requests pass twice, by waiting until another client is refused as too slow.
         for _ in range(2):
             with Client(port, b"G") as slow:
                 assert slow.problem() == "request-too-slow"  # the time limit has passed
@@ -184,6 +187,7 @@ def test_bodies_without_end(port: int) -> None:
 
 def test_bodies_together(monkeypatch: pytest.MonkeyPatch, d: Dict) -> None:
     """If the bodies of several requests would take too much memory together, the latest are refused."""
+    # There is now room for four of the largest bodies. Six clients each send all but the last byte of one.
     monkeypatch.setattr(limits, "MIN_ROOM", 0)
     size = OPTIONS.max_value_bytes - 1000
     unfinished = [put(f"/kv/{number}", b"x" * (size - 1), length=size) for number in range(6)]
@@ -195,6 +199,8 @@ def test_bodies_together(monkeypatch: pytest.MonkeyPatch, d: Dict) -> None:
                 if client.socket in readable and client not in refused:
                     assert client.problem() == "busy"
                     refused.add(client)
+
+        # All clients send their last byte. The two that were refused then store a small value under "again".
         for client in senders:
             client.send(b"x" + (put("/kv/again", b"v") if client in refused else b""))
             assert client.answer()[0] == 204
@@ -205,9 +211,12 @@ def test_the_size_limit_of_heads(port: int) -> None:
     """Headers and query may have 64 KiB in total, in addition to the longest possible key. One byte more is refused
     with 431, even before the head is complete."""
     longest = path_of("ä" * ((OPTIONS.max_key_bytes - 4) // 2) + "a").encode()
+    # The longest value of the header X that fits into the limit.
     bound = 64 * 1024 - len(b"Host: localhost\r\nX: \r\n")
+    # `one` is a request with a given target and one such header. `many` has 1,500 short headers.
     one = b"GET %s HTTP/1.1\r\nHost: localhost\r\nX: %s\r\n\r\n"
     many = b"GET /kv/k HTTP/1.1\r\nHost: localhost\r\n" + b"X: %s\r\n" % (b"x" * 105) * 1500 + b"\r\n"
+    # Any problem other than "head-too-large" shows that the head was accepted.
     for head, problem in {
         one % (longest, b"x" * bound): "key-absent",
         one % (longest, b"x" * (bound + 1)): "head-too-large",
@@ -227,12 +236,16 @@ def test_malformed_requests(d: Dict, port: int) -> None:
     chunked = b"PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
     for sent in (
         b"garbage\r\n\r\n",
+        # The beginning of a TLS handshake.
         b"\x16\x03\x01\x00\xa5\x01\x00\x00\xa1\x03\x03" + bytes(200),
+        # A path that is not ASCII, and a request without a Host header.
         b"GET /kv/\xff HTTP/1.1\r\nHost: localhost\r\n\r\n",
         b"GET /kv/k HTTP/1.1\r\n\r\n",
+        # Two different lengths, an unsupported encoding, and an invalid chunk size.
         put("/kv/k", b"", "Content-Length: 5"),
         put("/kv/k", b"", "Transfer-Encoding: gzip"),
         chunked + b"zz\r\n",
+        # Chunks in HTTP/1.0, and chunks together with a Content-Length.
         chunked.replace(b"1.1", b"1.0") + b"0\r\n\r\n",
         put("/kv/k", b"0\r\n\r\n" + GET, "Transfer-Encoding: chunked"),
     ):
@@ -310,6 +323,7 @@ def test_targets_with_a_host(d: Dict, port: int) -> None:
         "http://localhost//kv/k": "about:blank",
         "http://localhost?kv/k": "bad-argument",
     }.items():
+        # The Host header always suggests the opposite outcome, to show that it is ignored.
         host = "localhost" if problem else "evil.example"
         with Client(port, f"GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()) as client:
             status, body = client.answer()
@@ -362,8 +376,10 @@ def test_requests_that_wait_for_a_majority(monkeypatch: pytest.MonkeyPatch, tmp_
         put("/kv/k?timeout=60", b"v", 'If-Match: "1"'),
         b"DELETE /kv/k?timeout=60 HTTP/1.1\r\nHost: localhost\r\n\r\n",
     ]
+    # These requests write nothing: a PUT whose body is incomplete, and a linearizable read.
     others = [put("/kv/k?timeout=60", b"v", length=2), GET.replace(b"/k ", b"/k?consistency=linearizable&timeout=60 ")]
     sent = writes + others
+    # Only one of the two members runs, so there is no majority.
     with open_member(tmp_path, free_addresses(2), 0) as d, serving(d) as (port, served), clients(port, sent) as asking:
         figure = f"requests_under_way {len(sent) + 1}.0".encode()  # the request for the metrics counts, too
         wait_until(lambda: figure in request(port, "GET", "/metrics")[1], "all are in progress")
@@ -377,9 +393,11 @@ def test_a_copy_of_a_signal_does_not_cancel_the_requests(d, monkeypatch):
     time, which would cancel the requests in progress."""
     handlers = {}
     stops = []
+    # Capture the signal handlers of `serve` instead of installing them, and give it a fake server.
     with monkeypatch.context() as patch:
         patch.setattr(signal, "signal", handlers.__setitem__)
         _Signals("n").opened(d, SimpleNamespace(stop=lambda: stops.append(1)))
+    # Each round delivers one SIGTERM. Signals within `window` seconds count as one request.
     for window, expected in [(600, 1), (600, 1), (0, 2)]:
         monkeypatch.setattr("replidict.runtime.stop_signals.SAME_REQUEST", window)
         handlers[signal.SIGTERM]()
@@ -472,6 +490,7 @@ def test_a_bulkhead_is_bounded() -> None:
     ran: list[str] = []
 
     async def check() -> None:
+        # One call can run, and two can wait. The second argument of `run` is how long a call may wait, in seconds.
         bulkhead = limits.Bulkhead("test", 1, 2)
 
         def work(name: str) -> str:

@@ -63,6 +63,7 @@ def test_nobody_reads_the_log(tmp_path):
 def test_the_disk_hangs_while_the_node_is_closed(tmp_path):
     """If the disk hangs while `serve` closes its node, the process says so and exits with status 5, as for a failed
     disk."""
+    # The process runs this code before `serve`, and is ready once it has logged "HTTP on".
     with serving(tmp_path, f"{HANG}\nhurry_watchdog()\nStore.flush = hang", b"HTTP on") as (process, log, pipe):
         process.terminate()
         assert process.wait(60) == 5

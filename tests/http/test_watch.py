@@ -53,6 +53,8 @@ def test_a_client_resumes(d: Dict, port: int, monkeypatch: pytest.MonkeyPatch) -
         d["a"] = number
     with EventSource(port, "?after=0", last_id="3") as source:
         assert source.message()["revision"] == 4
+
+    # The write to "a" is revision 6. This stream doesn't report it, but a heartbeat has its id.
     monkeypatch.setattr(streams, "HEARTBEAT_SECONDS", 0.05)
     with EventSource(port, "?prefix=z") as source:
         assert next(source._lines) == ":"  # the stream has begun

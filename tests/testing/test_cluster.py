@@ -107,9 +107,13 @@ def test_a_killed_node_keeps_its_leases(c: Cluster) -> None:
     assert c[follower]["k"] == 1
     with pytest.raises(ValueError, match="kill"):
         c.restart(follower)
+
+    # A node whose dict was closed can be restarted, too.
     c[follower].close()
     c.restart(follower)
     assert c[follower]["k"] == 1
+
+    # The lock and the lease end after their ttl.
     c.clock.advance(61)
     assert c[follower].locks() == () and "leased" not in c[follower]
     with pytest.raises(LeaseLost):
@@ -129,15 +133,21 @@ def test_a_cut_network_lets_nothing_through(c: Cluster) -> None:
     c[others[0]]["k"] = 1
     assert "k" not in c[old_leader]
     assert c[old_leader].status().connected == ()
+
+    # Now the old leader is in the majority, and the node that is not listed is alone.
     c.partition([old_leader, others[0]])
     assert c.leader() in (old_leader, others[0])
     assert c[old_leader]["k"] == 1
     assert c[others[1]].status().connected == ()
+
+    # Without arguments, every node is alone.
     c.partition()
     assert c.leader() is None
     c.heal()
     assert c.leader() is not None
     assert c[0] == c[1] == c[2]
+
+    # A node can't be in two groups, and must exist.
     for wrong in (({0}, {0, 1}), ({3},)):
         with pytest.raises(ValueError, match="node"):
             c.partition(*wrong)
@@ -168,6 +178,8 @@ def test_a_paused_node_stands_still(c: Cluster) -> None:
         assert c[old_leader]["k"] == 2
     with pytest.raises(ValueError, match="paused"):
         c.resume(old_leader)
+
+    # A paused node can be killed and restarted.
     c.pause(old_leader)
     c.kill(old_leader)
     c.restart(old_leader)
@@ -211,6 +223,7 @@ def test_time_passes_at_once(c: Cluster) -> None:
 def test_a_node_that_is_cut_off_loses_its_lease_too(c: Cluster) -> None:
     """`clock.advance` also moves the clock of a node that is cut off from the others, so its lease is lost after its
     ttl."""
+    # A node that `partition` doesn't list, here node 2, is cut off. It is reconnected to get its lease.
     c.partition({0, 1})
     c.heal()
     lease = c[2].lease(ttl=10)
@@ -268,22 +281,30 @@ def test_the_next_write_fails(c: Cluster) -> None:
         with pytest.raises(NotCommitted, match="fail_next"):
             c[0]["k"] = 1
         c[1]["k"] = 2
+
+    # With `node=2`, only that node's write fails, and with `applied=True` it takes effect anyway.
     c.fail_next(OutcomeUnknown, applied=True, node=2)
     c[1]["k"] = 3
     with pytest.raises(OutcomeUnknown):
         c[2].increment("k")
     assert c[2]["k"] == 4
+
+    # Without `applied`, the write has no effect: "k" is still 4 before the transaction adds 1.
     fail_next(c[0], OutcomeUnknown("by lightning"))
     assert isinstance(c[0].submit("k", 5).exception(), OutcomeUnknown)
     c[0].barrier()
     with c[0].transaction() as t:
         t["k"] = t["k"] + 1
     assert c[0].get("k", linearizable=True) == 5
+
+    # Transactions can be made to fail, too.
     for failure in (NotCommitted, OutcomeUnknown):
         fail_next(c[0], failure)
         with pytest.raises(failure), c[0].transaction() as t:
             t["k"] = 0
         assert c[0].get("k", linearizable=True) == 5
+
+    # Other errors are refused, and so is a `NotCommitted` that would be applied.
     for error, applied in ((NotCommitted, True), (ValueError, False), (LookupError(), False)):
         with pytest.raises(ValueError, match=r"applied=|error="):
             fail_next(c[0], error, applied=applied)  # type: ignore[arg-type]
@@ -394,6 +415,7 @@ def test_only_a_write_uses_up_a_failure():
         other = cluster[(writer + 1) % 3]
         other.increment("visits")
         cluster.fail_next(NotCommitted)
+        # Submit the command with which a node renews leases for a client that has a token.
         copy_of(other).proposals.submit(Write(cmd.AsToken("id", cmd.RenewLeases([])), 1, lambda: None))
         other.close()
         with pytest.raises(NotCommitted, match="fail_next"):

@@ -293,6 +293,7 @@ def test_an_assertion_fails_the_run_although_its_task_is_kept(restarts: bool) ->
         raise AssertionError("no good")
 
     async def program(d: Any, node: int, random: random.Random) -> None:
+        # The program handles the first failure. Nothing ever retrieves the second.
         with pytest.raises(AssertionError):
             await asyncio.wait_for(asyncio.create_task(fails_later()), 5)
         task = asyncio.create_task(fails_later())

@@ -34,7 +34,8 @@ def test_daylight_saving_time(cron, start, expected):
 @pytest.mark.parametrize("cron", ["30 2 * * *", "*/20 * * * *", "0,1,59 1-3 * * *"])
 @pytest.mark.parametrize("start", ["2027-03-27 22:00", "2027-10-30 22:00"])
 def test_the_latest_time_is_the_one_that_counting_finds(cron, start):
-    """This holds on both nights on which the clocks change."""
+    """`latest` returns the same due time as stepping through all due times with `after`, on both nights on which the
+    clocks change."""
     times = DueTimes(cron, None, "Europe/Berlin")
     start = utc(start)
     counted = None

@@ -18,7 +18,9 @@ MODULE = "tests.support.schedules"
 
 
 def test_kills_put_no_time_twice_and_lose_none(tmp_path):
-    """Each kill comes just as a job is due, and hits the leader and a follower in turn."""
+    """A schedule puts exactly one job for each minute, although a node is killed just as a job is due. The kills hit
+    the leader and a follower in turn."""
+    # The size of this file is the time, in minutes, for the schedules in all node processes.
     (clock := tmp_path / "clock").touch()
     minute = 0
 
@@ -33,6 +35,7 @@ def test_kills_put_no_time_twice_and_lose_none(tmp_path):
         for kill in range(KILLS):
             advance()
             wait_for_job(nodes[0])
+            # Move the victim to the front: the leader in even rounds, and a follower in odd ones.
             nodes.sort(key=lambda node: node.status()["is_leader"], reverse=kill % 2 == 0)
             advance()
             time.sleep(random.uniform(0, 0.03))
