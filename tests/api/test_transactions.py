@@ -503,8 +503,7 @@ def test_increment_of_ints_that_python_does_not_print(d: Dict) -> None:
 
 def test_scan_backwards(d: Dict) -> None:
     """With `reverse=True`, `scan` returns the same pairs from the other end, also in a transaction that has written.
-    It
-    then returns the keys that sort before `after`."""
+    A reversed scan returns the keys that sort before `after`."""
     d.update({"a": 1, "user/1": 2, "user/2": 3, "user/20": 4, "v": 5, 6: 7, "user/\U0010ffff": 8})
     prefixes = ("", "u", "user/", "user/\U0010ffff")
     ends = (None, "a", "user/2", "z")
