@@ -59,6 +59,7 @@ def test_all_machines_are_lost(tmp_path, kind, machines):
         acknowledged = []
 
         def write():
+            """Key n is the n-th write, so a restored dict without gaps has the keys 0, 1, 2 and so on."""
             with suppress(ReplidictError):
                 while True:
                     d[len(acknowledged)] = "x" * 100
@@ -74,12 +75,16 @@ def test_all_machines_are_lost(tmp_path, kind, machines):
         ends.callback(d.close)
         wait_until(lambda: len(acknowledged) > 50, "there is load")
         d.transfer_leadership(next(address for address in raft if address != d.status().leader))
+
+        # The writes so far must survive. Wait until `archive_lag` says that they are uploaded.
         safe = len(acknowledged)
         assert (
             http_status(f"http://{addresses[3]}/kv/absent") == 404
         )  # a linearizable read, so that node has these writes
         since = time.monotonic()
         wait_until(has_moved_on, "the lag is shorter than the age of these writes")
+
+        # Destroy all machines, and restore the dict from the archive.
         for node in nodes:
             node.end(signal.SIGKILL)
             shutil.rmtree(tmp_path / f"{node.name}.replidict")

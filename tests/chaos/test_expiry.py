@@ -52,8 +52,11 @@ def test_what_was_not_acknowledged_may_be_missing() -> None:
 
 def test_leases_that_end_wrongly_are_found() -> None:
     """A lease must not end or be reported lost while its holder lives, and must end in time after its death."""
+    # Both leases have the key "l" and a ttl of 5, and were granted at time 10. One's holder died at time 20.
     living = Granted("l", 5.0, 10.0, None)
     dead = Granted("l", 5.0, 10.0, 20.0)
+
+    # The arguments are the leases, when each key vanished, the leases reported lost, and the end of the run.
     assert check_leases([living], {}, [], 100.0, no_time_without_leader) == []
     assert "though its holder lived" in check_leases([living], {"l": 30.0}, [], 100.0, no_time_without_leader)[0]
     assert "is lost" in check_leases([living], {}, ["l"], 100.0, no_time_without_leader)[0]
@@ -61,6 +64,8 @@ def test_leases_that_end_wrongly_are_found() -> None:
     assert "though its holder lived" in check_leases([dead], {"l": 19.0}, [], 100.0, no_time_without_leader)[0]
     assert "5.60 s after its holder's death" in check_leases([dead], {"l": 25.6}, [], 100.0, no_time_without_leader)[0]
     assert "never went" in check_leases([dead], {}, [], 100.0, no_time_without_leader)[0]
+
+    # A key that was made permanent at revision 5 must not expire at a later revision.
     assert check_kept({"k": 5}, {}) == check_kept({"k": 5}, {"k": 4}) == []
     assert check_kept({"k": 5}, {"k": 6})
 

@@ -36,10 +36,13 @@ def test_a_wrong_state_is_found(change: dict[str, object], what: str | None) -> 
 
 def test_wrong_transfers_are_found() -> None:
     """The checker finds a transfer that was lost, applied twice, applied though refused, or never requested."""
+    # The transfer "one" moves 10 between accounts that begin with 100 each. `done=None` is an unknown outcome.
     transfer = Transfer("one", FIRST, SECOND, 10, done=True)
     content = BEGINNING | {FIRST: 90, SECOND: 110, "moved one": [FIRST, SECOND, 10]}
     assert check_transfers(content, [transfer]) == []
     assert check_transfers(content, [Transfer("one", FIRST, SECOND, 10, done=None)]) == []
+
+    # The transfer is lost, applied though refused, applied twice, and never requested.
     assert "is not there" in check_transfers(BEGINNING, [transfer])[0]
     assert "is there" in check_transfers(content, [Transfer("one", FIRST, SECOND, 10, done=False)])[0]
     assert "make" in check_transfers(content | {FIRST: 80, SECOND: 120}, [transfer])[0]
@@ -52,16 +55,24 @@ def counted(call: float, ret: float | None, value: int | None, error: str | None
 
 def test_wrong_counters_are_found() -> None:
     """The checker finds an increment that was lost or applied twice, a repeated value, and values that go back."""
+    # `counted` takes a call's start, end and result. `check_counter` takes the key, the step, the calls and the final
+    # value, and returns the errors first.
     calls = [counted(1, 2, 1), counted(3, 4, 2)]
     died = counted(5, None, None, "Died")
     refused = counted(6, 7, None, "NotCommitted")
     assert check_counter("x", 1, calls, 2)[0] == []
     assert check_counter("x", 1, [*calls, died, refused], 3)[0] == []
+
+    # The final value is too high, and then too low.
     assert check_counter("x", 1, [*calls, died, refused], 4)[0]
     assert check_counter("x", 1, calls, 1)[0]
+
+    # Two calls return the same value, and then a later call returns a smaller one.
     assert check_counter("x", 1, [counted(1, 5, 1), counted(2, 4, 1)], 2)[0]
     assert check_counter("x", 1, [counted(1, 2, 2), counted(3, 4, 1)], 2)[0]
     assert check_counter("x", 1, [counted(1, 4, 2), counted(3, 5, 1)], 2)[0] == [], "they overlap"
+
+    # 8 is not a multiple of the step.
     assert check_counter("x", 7, [counted(1, 2, 8)], 8)[0]
 
 

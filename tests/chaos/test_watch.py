@@ -68,10 +68,13 @@ def test_wrong_watches_are_found(changes: list[Any], what: str) -> None:
 
 def test_a_wrong_watch_of_some_keys_is_found() -> None:
     """The checker finds a watch of some keys that misses a change, reports other keys, or ends in a wrong state."""
+    # The watch is for the key "a". An event is its kind, key, new value and previous value.
     wants = {"wants": lambda key: key == "a", "after": 0, "until": 3}
     first = change(1, ("set", "a", ["one", 2], None))
     second = HISTORY[1]
     assert violations_of([first, second, change(3, ("delete", "a", None, ["two", 1]))], **wants) == []
+
+    # Without the deletion, a change is missing and the final state is wrong. `HISTORY[0]` includes another key.
     assert any("revision 3 was not delivered" in each for each in violations_of([first, second], **wants))
     assert any("of revision 1 it delivered" in each for each in violations_of([HISTORY[0], second], **wants))
     assert any("make 1 keys" in each for each in violations_of([first, second], **wants))
@@ -80,14 +83,20 @@ def test_a_wrong_watch_of_some_keys_is_found() -> None:
 def test_wrong_writes_are_found() -> None:
     """The checker finds a command that was applied twice, in part or although it was refused, an acknowledged write
     that is missing, and a dict with different contents."""
+    # A stored value is [command id, number of keys changed]. `check_writes` takes the acknowledged writes and the
+    # refused ids, and returns the errors and the number of writes that no watch could have seen.
     truth = Truth([Feed("one", changes=[*HISTORY, change(4, ("set", "a", ["two", 1], None))])])
     assert check_writes(truth, [], [])[0] == ["two happened at revisions [2, 4]"]
     assert "never delivered" in check_writes(truth, [Write("five", 4)], [])[0][-1]
     assert "refused" in check_writes(truth, [], ["one"])[0][-1]
     assert "acknowledged as 3" in check_writes(truth, [Write("one", 3)], [])[0][-1]
+
+    # This command has changed two keys, but the watch shows only one.
     truth = Truth([Feed("one", changes=[change(1, ("set", "a", ["one", 2], None))])])
     assert "no whole command" in check_writes(truth, [], [])[0][0]
     assert check_final(truth, {}) and check_final(Truth([]), {})
+
+    # A write from before the watch began is no error.
     assert check_writes(Truth([Feed("one", changes=HISTORY[1:])]), [Write("one", 1)], []) == ([], 1)
 
 

@@ -276,6 +276,8 @@ def test_what_ran_with_syncs_is_judged_so(tmp_path: Path, later: Literal["fsync"
         d["k"] = 1
     with ReplicatedDict[str, int](tmp_path / "n", options=Options(durability="fsync")) as d:
         d["k"] = 2
+
+    # A last run has the durability `later`, and a frame of its write-ahead log is then damaged.
     torn = directory_with_torn_wal(tmp_path / "n", later)
     done = inspect(torn)
     if later == "process":

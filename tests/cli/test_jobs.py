@@ -101,11 +101,14 @@ def test_schedules_and_a_custom_codec(tmp_path, codec, when):
             (each["name"], each["when"]) for each in json.loads(stdout_of(node, "jobs", "q/", "--json"))["schedules"]
         ]
 
+    # The node has the codec. A program without it adds a record that is no schedule.
     with cluster(tmp_path, 1, codec=codec, timeout=30) as (node,):
         node.queue("q/").schedule("tick", 1, every=60).close()
         with ReplicatedDict.connect(node.status().address, timeout=30) as plain:
             plain["q/.schedules/bad"] = 1
         assert listed(node) == [("tick", "every 60 s")]
+
+    # Only the program has the codec. The node can still read JSON, but not a pickle.
     with cluster(tmp_path / "plain", 1, timeout=30) as (node,):
         with ReplicatedDict.connect(node.status().address, codec=codec, timeout=30) as program:
             program.queue("q/").schedule("tick", 1, every=60).close()
@@ -120,6 +123,8 @@ def test_an_export_keeps_the_state_of_each_job(node, tmp_path):
     with jobs.get():
         exported = run(node, "export").stdout_bytes
         expected = jobs.scan()
+
+    # The fixture has a failed, a plain and a delayed job, and the fourth was running. Line 0 is the export's header.
     expected[3] = expected[3]._replace(state="waiting")
     lines = [json.loads(line) for line in exported.splitlines()]
     assert "job" not in lines[2] and 86_000 < lines[3]["job"]["delay"] < 86_401

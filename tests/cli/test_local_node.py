@@ -104,9 +104,13 @@ def test_a_stopped_node_keeps_the_limits_of_its_program(tmp_path, monkeypatch):
     """When a command runs the node of a stopped dict, it uses the limits last set by the dict's program, even after a
     reboot. A URL overrides them, but only for its own command."""
     path = tmp_path / "d"
+
+    # Without a boot id, each run looks like the first one after a reboot.
     monkeypatch.setattr("replidict.node.lifecycle.node_runner.boot_id", lambda: None)
     with ReplicatedDict(path, options=Options(max_dict_bytes=100_000, max_value_bytes=5 << 20, snapshot_retain=0)) as d:
         d["k"] = "v"
+
+    # 4.5 MiB fit only with the URL's `max_dict_bytes` and the program's `max_value_bytes`.
     stdout_of(f"replidict://{path}?max_dict_bytes=10MB", "set", "large", given=b"x" * (9 << 19))
     assert "is full" in run(str(path), "set", "more", "x" * 1000).stderr
     assert not list(path.glob("snapshots/*")) + list(path.glob("history/*"))

@@ -265,6 +265,7 @@ def test_only_a_daemon_outlives_a_command_that_ends_normally(d, start):
         finally:
             unrelated_child.kill()
 
+    # This script starts three processes, prints its own pid and theirs, and exits. The last one is a daemon.
     process = start(d, PROCESS_TREE.removesuffix("wait"))
     *others, daemon = process.stdout.readline().split()
     assert process.wait(60) == 0 and state_of(int(daemon)) != "zombie"
@@ -289,6 +290,7 @@ def test_the_command_inherits_what_the_caller_gave(d, locale):
     it, except for the variable with the token."""
 
     def prepare():
+        """Give the caller an unusual state: a blocked signal, no standard input, and perhaps ignored signals."""
         for number in (signal.SIGHUP, signal.SIGINT, signal.SIGCHLD):
             signal.signal(number, signal.SIG_IGN if locale else signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, [signal.SIGUSR1])
@@ -475,6 +477,9 @@ def test_commands_never_overlap(tmp_path, start):
     take a lock of the kernel, which they can't get while any process of another command is alive."""
     journal = tmp_path / "journal"
     rng = random.Random(1)
+
+    # Each command records its token and pids in the journal, and then runs until it is killed. If it can't get the
+    # kernel's lock, it records "overlap" first.
     work = (
         f"echo $REPLIDICT_LOCK_TOKEN $(cut -d' ' -f4 /proc/$PPID/stat) $$ >> {journal}; trap '' TERM; sleep 600 & wait"
     )

@@ -407,6 +407,8 @@ def test_json_of_changes(nodes: list[Dict], tmp_path: Path) -> None:
     assert json.loads(stdout_of(nodes[0], "remove", new, "--json")) == {"done": True, "address": new}
     to = next(str(n.status().address) for n in nodes if not n.status().is_leader)
     assert json.loads(stdout_of(nodes[0], "transfer", to, "--json")) == {"done": True, "leader": to}
+
+    # `restore` and `recover` work on a directory, so they get no node.
     stdout_of(nodes[0], "backup", tmp_path / "b")
     restored = tmp_path / "r"
     output = json.loads(stdout_of("", "restore", tmp_path / "b", restored, "--address", new, "--json"))
@@ -414,10 +416,10 @@ def test_json_of_changes(nodes: list[Dict], tmp_path: Path) -> None:
     with ReplicatedDict[str, Any](restored, address=new, timeout=30) as opened:
         opened.barrier()
     output = json.loads(stdout_of("", "recover", restored, "--yes", "--json"))
-    who = json.loads(stdout_of("", "inspect", restored, "--json"))
+    inspected = json.loads(stdout_of("", "inspect", restored, "--json"))
     assert output == {
         "done": True, "path": str(restored), "certain": True, "address": new,
-        "cluster_id": who["cluster_id"], "node_id": who["node_id"],
+        "cluster_id": inspected["cluster_id"], "node_id": inspected["node_id"],
     }  # fmt: skip
 
 
@@ -486,7 +488,11 @@ def test_a_wrong_or_missing_secret(tmp_path: Path) -> None:
             done = run(address, "get", "k", "--secret-file", tmp_path / name)
             assert done.exit_code == 7 and done.stdout == "" and SECRET not in done.output
     assert f"{tmp_path / 'empty'} is empty: it must contain the secret" in done.stderr
+
+    # A missing certificate is a usage error.
     assert run(address, "get", "k", "--cert", tmp_path / "missing").exit_code == 2
+
+    # The command doesn't recognize this short spelling as a loopback address, so it demands credentials.
     not_surely_loopback = address.replace("127.0.0.1", "127.1")
     assert run(not_surely_loopback, "get", "k").exit_code == 7
 
@@ -504,6 +510,7 @@ def test_certificates(tmp_path: Path, certificates: Certificates) -> None:
     @click.command()
     @with_connector
     def connect_twice(connect: Callable[..., Client]) -> None:
+        """The first connection uses the expired certificate, and the second the renewed file."""
         with pytest.raises(SecurityError):
             connect()
         client_pem.write_bytes(Path(certificates.issue("operator", "operator.example").cert).read_bytes())
@@ -511,6 +518,8 @@ def test_certificates(tmp_path: Path, certificates: Certificates) -> None:
 
     with ReplicatedDict[str, str](tmp_path / "n", address=address, tls=replace(named, names=["replidict.example"])):
         connect_twice.main([*given, "--cert-name", "replidict.example"], standalone_mode=False)
+
+        # `given[2:]` leaves out `--node`. The node's certificate is refused unless its name is given.
         assert run(address, "keys", *given[2:]).exit_code == 7
         assert stdout_of(address, "keys", *given[2:], REPLIDICT_CERT_NAME="other.example replidict.example") == ""
 
@@ -535,9 +544,13 @@ def test_backup_and_restore(nodes: list[Dict], tmp_path: Path) -> None:
     }  # fmt: skip
     assert (tmp_path / "b").stat().st_mode & 0o077 == 0
     assert "never replaces" in run(nodes[0], "backup", tmp_path / "b").stderr
+
+    # The backup can be restored.
     assert "first node" in stdout_of("", "restore", tmp_path / "b", tmp_path / "nodes" / "new")
     with ReplicatedDict[str, Any](tmp_path / "nodes" / "new") as restored:
         assert restored.snapshot() == nodes[0].snapshot()
+
+    # Standard streams, paths that are no files, and a missing folder are refused.
     for words in (["backup", "-"], ["restore", "-", str(tmp_path / "r")]):
         assert "a backup is a file" in run(nodes[0], *words).stderr
     for nowhere in ("", "/", tmp_path / ".."):

@@ -34,6 +34,8 @@ def test_a_group_that_is_repeated_possessively_is_atomic():
     """In the command's regular expressions, every group with a possessive quantifier is atomic. Python 3.11.0 to 3.11.4
     match other such groups wrongly."""
     repeated = set()
+
+    # Parse each compiled pattern of each module, and collect what kinds of items are repeated possessively.
     for module in pkgutil.walk_packages(replidict.cli.__path__, "replidict.cli."):
         if module.name.endswith((".watchdog", ".process_group")):  # they can't be imported on Windows
             continue
@@ -43,4 +45,6 @@ def test_a_group_that_is_repeated_possessively_is_atomic():
                     for node in nodes_of(re._parser.parse(pattern.pattern, pattern.flags)):
                         if len(node) == 2 and node[0] is re._parser.POSSESSIVE_REPEAT:
                             repeated.add(" ".join(str(kind) for kind, _ in node[1][2]))
+
+    # Apart from atomic groups, only single characters are.
     assert {"ATOMIC_GROUP"} <= repeated <= {"ATOMIC_GROUP", "IN", "LITERAL", "NOT_LITERAL"}

@@ -85,6 +85,8 @@ def test_no_revision_is_given_again(tmp_path: Path) -> None:
         with founder.watch(after=lost_revision, resync=True) as watch:
             state = watch.next(10)
             assert state is not None and state.kind == "snapshot"
+
+    # A restart causes no second jump, and a node that joins has the same revisions.
     with ReplicatedDict[str, Any](tmp_path / "n0", address=address) as founder:
         assert founder.revision == first_revision
         assert founder.set("new", 1) == first_revision + 1
@@ -184,8 +186,11 @@ def verdict(*disks: Path) -> str:
 def test_members_may_have_changed_unheard(disks: list[Path], addresses: list[str]) -> None:
     """Given the disks of exactly half of the voters, `recover` says that no write is lost unless the members have
     changed since. The other half may have removed a stopped node, and continued without it."""
+    # Nodes 0 and 1 are now the only voters. `verdict` is what `recover` says about lost writes.
     append_configurations(disks[1], cmd.Configuration(addresses[:2], []))
     assert verdict(disks[1], disks[2]) == verdict(disks[1]).replace("LOST", "or the members changed after")
+
+    # With the disks of both voters, there is no doubt.
     assert verdict(disks[1], disks[0]) == INTACT
     done = recover(disks[1], disks[2], answer="n\n")
     assert "changed after log entry 4," in done.output and f"1 of 2 voters, {addresses[0]}" in done.output
@@ -195,6 +200,8 @@ def test_a_change_may_have_been_taken_back(disks: list[Path], addresses: list[st
     """If the last configuration may be uncommitted, `recover` says that no write is lost only if every majority of the
     previous configuration also includes one of the given disks."""
     more = free_addresses(2)
+
+    # The log ends with a configuration of five voters, and then one of the original three.
     append_configurations(disks[1], cmd.Configuration([*addresses, *more], []), cmd.Configuration(addresses, []))
     assert verdict(disks[1], disks[2]) == "LOST"
     assert verdict(disks[1], disks[2], disks[0]) == INTACT
@@ -288,6 +295,7 @@ def test_that_it_was_recovered_is_kept(disks: list[Path], addresses: list[str], 
 def test_the_furthest_must_be_named_first(disks: list[Path]) -> None:
     """`recover` refuses unless the disk with the most up-to-date log is named first. A longer log that ends in an
     earlier term is less up to date (Raft 5.4.1)."""
+    # Disk 0 has the longest log, disk 1 a later last term, and disk 2 is behind both.
     done = recover(disks[0], disks[1], "--yes")
     assert done.exit_code == 1
     assert f"{disks[1]} has a more complete log than {disks[0]}: name it first" in done.output
@@ -373,6 +381,7 @@ def test_a_crash_leaves_the_old_node_or_the_new_one(
         root = tmp_path / f"image{len(crash_images)}"
         crash_images.append([Path(shutil.copytree(disk, root / disk.name)) for disk in disks])
 
+    # A database connection that copies the disks before and after each SQL statement.
     class Photographed(Failing):
         @override
         def execute(self, sql: str, *args: Any) -> sqlite3.Cursor:
@@ -386,6 +395,8 @@ def test_a_crash_leaves_the_old_node_or_the_new_one(
         new = found.recover()
         copy_disks()
     monkeypatch.undo()
+
+    # Check the disks as each crash would have left them.
     seen = []
     for images in crash_images:
         found_identity = identity(images[1])

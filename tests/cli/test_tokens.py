@@ -185,6 +185,8 @@ def test_no_token_is_shown(both, tmp_path, caplog):
     caplog.set_level(logging.DEBUG)
     operator = {"REPLIDICT_SECRET": SECRET}
     token = stdout_of(node, "token", "create", "ci", "--write", "ci/", **operator).strip()
+
+    # Change the token's last digit. Exit status 7 means refused credentials, and 2 is a usage error.
     wrong = token[:-1] + "01"[token[-1] == "0"]
     failed = [
         run(node, "get", "other/key", REPLIDICT_TOKEN=token),
@@ -198,6 +200,8 @@ def test_no_token_is_shown(both, tmp_path, caplog):
     texts = [stdout_of(node, *line.split(), **operator) for line in ("export", "backup backup", "token revoke ci")]
     for what in ("the token 'ci' was created", "refused: the token 'ci' may not read", "the token 'ci' was revoked"):
         wait_until(lambda what=what: what in caplog.text, f"the log has: {what}")
+
+    # The token ends with its secret, in hexadecimal digits. The slice leaves out the end, which was changed above.
     secret = token[-64:-2]
     backup = (tmp_path / "backup").read_bytes()
     assert secret not in "".join([*texts, caplog.text, *(done.output for done in failed)])

@@ -136,8 +136,8 @@ def test_a_ttl_of_any_size(node):
 
 
 def test_hints_at_what_was_probably_meant(node: Dict, tmp_path: Path) -> None:
-    """`import` reads an exported entry without its first line as plain JSON, and `export` takes a pattern for a prefix.
-    Both print a hint at what was probably meant."""
+    """`import` reads an entry of an export as plain JSON if the export's header line is missing. `export` reads a glob
+    pattern as a literal prefix. Both print a hint at what was probably meant."""
     (file := tmp_path / "entry").write_text('{"key": "a", "value": 1}')
     done = run(node, "import", str(file))
     assert dict(node.snapshot()) == {"key": "a", "value": 1} and "put the line" in done.stderr
@@ -204,6 +204,8 @@ def test_ctrl_c_between_two_batches_of_an_import(node: Dict, monkeypatch: pytest
     is 4, not 130."""
 
     def batches(checked: Checked, numbered: bool = False, has_token: bool = False) -> Iterator[list[msg.EncodedEntry]]:
+        """Yield the first batch to be written, and then simulate Ctrl-C. The earlier pass over numbered keys gets
+        nothing."""
         if not numbered:
             yield next(all_batches(checked))
             raise KeyboardInterrupt

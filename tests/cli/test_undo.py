@@ -31,12 +31,16 @@ def test_one_command_undoes_a_wrong_clear(tmp_path):
         users = dict(d.sub("users/"))
         d.sub("users/").clear()
         d["orders/1"] = "later"
+
+        # Columns 0 and 3 of the history are the revision and the kind of change.
         listed = run("history", tmp_path, "users/7")
         assert [line.split()[0::3] for line in listed.stdout.splitlines()[-2:]] == [
             ["20008", "set"],
             ["30001", "delete"],
         ]
         assert "--at 30000 is the state just before" in listed.stderr
+
+        # A dry run changes nothing. The real one brings the keys back.
         revert = ("revert", tmp_path, "--at", 30_000, "--prefix", "users/", "--timeout", 120)
         dry = run(*revert, "--dry-run").stdout
         assert dry.startswith("add     users/0\n") and len(d) == 1
@@ -119,6 +123,8 @@ def test_revert_writes_to_another_cluster_only_on_purpose(tmp_path):
             rf"revision 1 of the cluster {cluster}, written at 20.*\n.*{cluster}, through {address}", done.stderr
         )
         assert flags.get("beta", linearizable=True) == 1 and "REPLIDICT_NODE is not used" in done.stderr
+
+        # Each source is from another cluster than "orders", even though "gone" had the same address.
         for source, *more in [["gone"], ["archive"], ["archive", "--dry-run"], ["flags", "--node", other]]:
             arguments = ("revert", tmp_path / source, *at, *more)
             refused = run(*arguments, REPLIDICT_NODE=other)
@@ -138,8 +144,12 @@ def test_the_files_of_two_clusters_are_never_mixed(tmp_path):
     segment or snapshot was copied."""
     for name in "ab":
         write(tmp_path / name, tmp_path / "archives" / name, k=name)
+
+    # The error ends with the path of one of the archives, which can be read.
     refused = run("restore", tmp_path / "archives", tmp_path / "new")
     assert refused.exit_code == 5 and Archive(refused.stderr.split()[-1]).at() == {"k": "b"}
+
+    # Name a backup of "b" like a snapshot. Copy that, and then b's segments, into the archive of "a".
     with ReplicatedDict(tmp_path / "b", archive=tmp_path / "archives/b", options=QUICK) as d:
         d["k"] = "later"
         made = d.backup(tmp_path / "backup")
@@ -165,12 +175,16 @@ def test_the_history_of_a_prefix_reaches_across_a_restore(tmp_path):
     # The old directory can't be recovered any more, and an archive can't be the target of a restore.
     assert "restored or recovered already" in run("recover", tmp_path / "old", "--yes").stderr
     assert "is an archive" in run("restore", tmp_path / "old", archive).stderr
+
+    # The last two changes are those that the restore made.
     listed = run("history", archive, "--prefix", "user")
     changes = ["set user_a", "delete user_a", "set user_b", "set user_a", "delete user_b"]
     assert [" ".join(line.split()[-2:]) for line in listed.stdout.splitlines()[1:]] == changes
     assert "--at 4 is the last state before a restore" in listed.stderr
     lines = run("history", archive, "--prefix", "user", "--json").stdout.splitlines()
     assert ["{kind} {key}".format(**json.loads(line)) for line in lines] == changes
+
+    # Revert with the `--at 4` from the hint.
     with ReplicatedDict(tmp_path / "new", address=address, options=QUICK, timeout=120) as d:
         run("revert", archive, *listed.stderr.split()[1:3], "--node", address, "--timeout", 120)
         d.barrier()
@@ -200,11 +214,15 @@ def test_recover_does_not_drop_what_the_archive_has(tmp_path, caplog):
     write(tmp_path / "d", archive, address, early=1)
     shutil.copytree(tmp_path / "d", behind)
     write(tmp_path / "d", archive, address, late=2)
+
+    # The copy lacks the second write. `run_advice` runs the command that an error suggests.
     refused = run("recover", behind, "--yes")
     assert refused.exit_code == 1 and re.search(r"State: +revision 1 of .*\n.*\nArchive: revision 2 of", refused.stdout)
     run_advice(refused.stderr)
     with ReplicatedDict(f"{behind}-restored", address=address, options=QUICK) as d:
         assert dict(d) == {"early": 1, "late": 2}
+
+    # Restoring from the copy gives a hint to inspect the archive. The up-to-date directory can be recovered.
     assert "intact" in run_advice(run("restore", behind, tmp_path / "copy").stderr)
     assert run("recover", tmp_path / "d", "--yes").exit_code == 0
 

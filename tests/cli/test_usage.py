@@ -45,6 +45,7 @@ def test_usage_says_what_a_row_and_its_quota_cover(tmp_path):
         node.set_quota("", 2**21)
 
         def rows(prefix):
+            """Return the first and the fifth column of each row: the prefix and its quota."""
             return [re.split("  +", line)[::4] for line in stdout_of(node, "usage", prefix).splitlines()[1:]]
 
         assert rows("") == [["cache/", "1.0 MiB, evicts"], ["'' (other keys)", "under ''"]]
@@ -92,6 +93,7 @@ def test_clients_lists_the_programs_of_all_members(tmp_path, monkeypatch):
         def listed():
             return json.loads(stdout_of(nodes[0], "clients", "--json", REPLIDICT_SECRET=NEW))
 
+        # The reader has the old secret, and an escape sequence in its name. The writer has a token.
         reader = connect(0, "reader\x1b[2J", secret=OLD)
         writer = connect(1, "writer", token=nodes[1].create_token("billing", write=["billing/"]))
         for number in range(20):
@@ -103,6 +105,7 @@ def test_clients_lists_the_programs_of_all_members(tmp_path, monkeypatch):
         assert first == expected | {"old_secret": False, "writes": 20}
         assert (second["node"], second["token"], second["old_secret"]) == (addresses[0], None, True)
 
+        # With one member down, the programs of the other two are still listed.
         nodes[2].close()
         done = run(nodes[0], "clients", REPLIDICT_SECRET=NEW)
         _, first, second = done.stdout.splitlines()

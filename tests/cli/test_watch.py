@@ -181,6 +181,8 @@ def test_a_node_that_is_cut_off_is_avoided(tmp_path: Path, monkeypatch: pytest.M
         )
         with closing(changes):
             assert next(changes).events == []
+
+            # Cut the watch's node off from its peers. The watch still gets the next write.
             others = {address(node) for node in nodes} - {address(cut_off)}
             node_of(cut_off).call_and_wait(lambda: wire_of(cut_off).cut(others))
             revision = leader.set("k", 1)
@@ -199,6 +201,7 @@ def test_a_learned_address_of_another_cluster_is_skipped(nodes: list[Dict], tmp_
         first.timeout = 0.1
 
         def connect(to=None):
+            """The second member's address leads to the other cluster."""
             return first if to is None else connected(address(other) if to == address(nodes[1]) else to)
 
         changes = follow(connect, key=None, prefix=None, after=None, moved=Mock())
@@ -212,9 +215,12 @@ def test_a_learned_address_of_another_cluster_is_skipped(nodes: list[Dict], tmp_
 def test_it_goes_on_with_another_given_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the addresses that the members report are useless, as behind tunnels, `watch` continues with another address
     from `--node`."""
+    # The watch learns no addresses from the members.
     monkeypatch.setattr("replidict.client.rpc._others", lambda client, known: [])
 
     def print_and_fail_over(revision, events, literal):
+        """The first call has no events, and shows that the watch has begun. Close its node then, and write
+        elsewhere."""
         if events:
             raise SystemExit(42)  # shows that the change has arrived
         if first.status().role != "stopped":

@@ -51,6 +51,8 @@ def test_both_releases_read_and_continue_one_archive(tmp_path, release):
     write(2, others=10)
     write(3)
     assert all(any(tmp_path.glob(each)) for each in ("archive/*/*.db", "archive/*/*.log", "d/history/*/*.log"))
+
+    # The earlier release reads the archive, and writes the value 4.
     environment = os.environ | {"PYTHONPATH": str(old_release.sources(release))}
     subprocess.run([sys.executable, "-c", ROLLED_BACK, release], cwd=tmp_path, env=environment, check=True)
     write(5)

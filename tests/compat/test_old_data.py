@@ -103,14 +103,20 @@ def test_a_directory_that_only_short_scripts_share(tmp_path, monkeypatch, old_pr
     monkeypatch.setattr(sys, "frozen", True, raising=False)  # the node runs in this process
     monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
     path = unpacked(OLDEST.version, "closed", tmp_path)
+
+    # The first run happens two hours ago, which is longer than the wait of one hour.
     with ExitStack() as program:
         with monkeypatch.context() as two_hours_ago:
             two_hours_ago.setattr(node_runner, "clock", lambda: clock() - 7200)
             with ReplicatedDict(path, share=True, timeout=60):
                 if old_program:
+                    # Attach by hand, as a program of the old release would. It stays until after the first run has
+                    # ended.
                     old = program.enter_context(unix.call(path))
                     unix.ask(old, msg.encode(msg.Attach(msg.VERSION, OLDEST.version, os.getpid(), in_use=False)), 60)
         assert inspect(path).feature_level == OLDEST.level
+
+    # The second run happens now.
     ReplicatedDict(path, share=True, timeout=60).close()
     assert inspect(path).feature_level == (OLDEST.level if old_program else LEVEL)
 

@@ -139,7 +139,8 @@ def test_pickled_objects_load(release: str) -> None:
 
 
 def test_a_changed_argument_is_noticed() -> None:
-    """`refused` accepts compatible signatures, and reports others."""
+    """`refused` reports a new signature if it would break calls that the old one accepted."""
+    # In this notation, "name=" has a default, "*name" is keyword-only, and "/name" is positional-only.
     before = ["self", "key", "value=", "*timeout="]
     assert refused(before, ["self", "key", "value=", "more=", "*ttl=", "*timeout="]) == []
     assert refused(before, ["self", "key", "value=", "timeout="]) == []

@@ -52,5 +52,7 @@ def test_sessions_stay_valid_and_end_in_time(tmp_path):
         command = [sys.executable, "-c", SETUP + program, tmp_path / "d", *arguments]
         return subprocess.check_output(command, cwd=tree, text=True, timeout=120).splitlines()
 
+    # `STORE` creates four sessions: "short" and "renewed" for 600 seconds, "long" and "leaves" for 7200. `USE` prints
+    # those that exist after 400, 601, 1100 and 7201 seconds. At 400, it renews "renewed" and ends "leaves".
     keys = run(sources("0.5.0"), STORE)
     assert run(ROOT, USE, *keys) == ["short long renewed leaves", "- long renewed -", "- long - -", "- - - -"]

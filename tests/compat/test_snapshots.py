@@ -15,6 +15,8 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize("old", ["leader", "follower"])
 @pytest.mark.parametrize("release", old_release.PEERS)
 def test_a_follower_installs_a_snapshot_of_another_release(tmp_path: Path, release: str, old: str) -> None:
+    """A follower that has fallen behind catches up from a snapshot, whether it or its leader runs an earlier
+    release."""
     addresses = own_addresses(3)
     nodes = [
         Process(tmp_path / f"n{number}", address, set(addresses) - {address}, options={"log_retain": 2})

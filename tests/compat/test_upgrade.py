@@ -154,10 +154,14 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(make: Nodes, leader_first
         for number, node in enumerate(order):
             upgrade(node, kill=number != 1)
             old = order[number + 1 :]
+
+            # While old nodes remain, each upgraded node refuses a write that they don't know.
             for new in order[: number + 1] if old else []:
                 text = refusal_of_new_write(new)
                 assert any(f"{each.address} runs replidict {LOWER}" in text for each in old), text
                 assert new.status()["feature_level"] == LEVEL - 1
+
+        # With all nodes upgraded, that write works everywhere.
         wait_until_raised(*nodes)
         for node in nodes:
             assert node.do("pop", "no such key", "nothing") == "nothing"
@@ -167,6 +171,8 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(make: Nodes, leader_first
     found = equal_copies(nodes)
     assert load.acknowledged.items() <= found.items()
     assert load.incremented <= found["sum"] <= load.incremented + load.doubtful
+
+    # The data and the level survive a restart.
     for node in nodes:
         node.close()
     start_all(nodes)
@@ -212,6 +218,8 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
     old program has gone, and everything says what it waits for. From then on, old programs are told to upgrade."""
     make.secret = SECRET
     monkeypatch.setenv("REPLIDICT_SECRET", SECRET)
+
+    # Pretend that `pop` needs the newest level, so that it is refused until the level rises.
     monkeypatch.setattr(cmd.Take, "level", LEVEL)
     make.on_open = [("replidict.api.internals", "let_attach")]
     make.programs_wait = PROGRAMS_WAIT
@@ -229,17 +237,22 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
                     d.pop("k", None, timeout=3600)
 
         with ExitStack() as running:
+            # Start two programs of the old release. Each is a function that evaluates an expression in that program.
             old = [
                 running.enter_context(old_program(*how)) for how in (["connect", *addresses], ["share", nodes[0].path])
             ]
             connected["k"] = 0
             attached["k"] = 0
             assert_waits_for(f"runs replidict {LOWER}: upgrade")
+
+            # Upgrade the nodes one by one. After each, all four programs can increment a counter.
             for number, node in enumerate(nodes):
                 upgrade(node, kill=number == 1)
                 totals = [int(evaluate("d.increment('k')")) for evaluate in old]
                 totals += [d.increment("k") for d in (connected, attached)]
                 assert totals == [4 * number + step for step in (1, 2, 3, 4)]
+
+            # Now only the old programs hold the level down.
             wait_until(
                 lambda: "waits until" not in str(nodes[2].status()["level_waits_for"]), "only programs hold it", 60
             )
@@ -248,9 +261,13 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
             for evaluate in old:
                 answer = evaluate("d.increment('k') > 12, d.status().feature_level, len(d.members())")
                 assert answer == f"(True, {LEVEL - 1}, 3)"
+
+        # The old programs have ended, so the level rises after a wait.
         assert_waits_for("waits until it has run for 15 s without a program")
         wait_until(lambda: connected.status().feature_level == attached.status().feature_level == LEVEL, "raised", 60)
         assert (connected.pop("k"), attached.pop("k", None), attached.status().level_waits_for) == (14, None, None)
+
+    # Old programs that come now are refused, but the old command still works.
     tree = old_release.sources(LOWER)
     for how in (["connect", *addresses], ["share", nodes[0].path]):
         late = subprocess.run(old_program_command(*how), cwd=tree, input=b"len(d)", capture_output=True, check=False)
@@ -278,15 +295,20 @@ def test_an_unfinished_upgrade_cuts_off_no_program(make: Nodes) -> None:
     held = "serves programs that run replidict 0.4.0"
     with ThreadPoolExecutor() as pool:
         with old_program("share", serving.path, release="0.4.0") as evaluate:
+            # Both nodes run 0.5.0 now, but the old program holds the level at 4.
             install_0_5(other)
             assert evaluate("d.increment('k')") == "1"
             with pytest.raises(ReadTimeout, match=f"copy= needs feature level 5.*{held}"):
                 connect(4)
+
+            # A leader of this release doesn't raise the level either.
             connecting = pool.submit(connect, 120)
             upgrade(other, kill=False)
             evaluate(f"d.increment('k'), d.transfer_leadership({other.address!r})")
             assert held in refusal_of_new_write(other)
             assert evaluate("d.increment('k'), d.status().feature_level") == "(3, 4)"
+
+        # The old program has ended.
         wait_until_raised(serving, other, level=OLDEST.level)
         with connecting.result() as d:
             assert d["k"] == 3 and not copy_of(d).machine.items
@@ -432,6 +454,7 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, re
     level = EARLIER_LEVELS[release]
 
     def restart_all_with(tree: Path, *waits: Callable[[], None], **options: int) -> None:
+        """Restart the nodes one by one with the code in `tree`, and wait for successful writes after each."""
         for node in nodes:
             node.kill() if node is nodes[1] else node.close()
             node.tree = tree
@@ -441,6 +464,7 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, re
                 wait_for_writes()
 
     with writers(ROOT, "new", addresses, counts) as wait_for_new_writers:
+        # Upgrade, but hold the level.
         with writers(previous, "before", addresses, counts) as wait_for_old_writers:
             restart_all_with(ROOT, wait_for_old_writers, wait_for_new_writers, max_feature_level=level)
         for node in nodes:
@@ -448,11 +472,15 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, re
             assert node.status()["feature_level"] == level
             if level < LEVEL:
                 assert f"has max_feature_level={level}" in node.status()["level_waits_for"]
+
+        # Roll back, and then upgrade without the limit.
         with writers(previous, "after", addresses, counts) as wait_for_old_writers:
             restart_all_with(previous, wait_for_old_writers, wait_for_new_writers)
             restart_all_with(ROOT, wait_for_old_writers, wait_for_new_writers)
         wait_until_raised(*nodes)
         wait_for_new_writers()
+
+    # Each of the three groups has three writers. The dict has each writer's counter, and one key for each write.
     assert len(counts) == 9
     assert equal_copies(nodes) == counts | {f"{name}/{n}": n for name in counts for n in range(1, counts[name] + 1)}
 
@@ -495,17 +523,23 @@ def test_a_downgrade_is_refused(make: Nodes, kill: bool, release: str) -> None:
     node.start()
     node.do("set", "k", 1)
     node.close()
+
+    # Upgrade the node, which raises the level.
     node.tree = ROOT
     node.start()
     wait_until_raised(node)
     node.do("set", "k", 2)
     node.do("set", "large", "x" * 100_000)
     node.kill() if kill else node.close()
+
+    # Try the old release again.
     before = file_hashes(node.path)
     node.tree = old_release.sources(release)
     with pytest.raises(Refused, match=r"StorageError: .*a newer release of replidict wrote it"):
         node.start()
     assert file_hashes(node.path) == before
+
+    # The current release still has all the data.
     node.tree = ROOT
     node.start()
     assert node.snapshot() == {"k": 2, "large": "x" * 100_000}
@@ -582,11 +616,13 @@ def test_old_and_new_nodes_join_a_cluster_that_is_not_raised(make: Nodes) -> Non
     everybody = [*nodes, *joiners]
     nodes[0].do("set", "k", 1)
     assert equal_copies(everybody) == {"k": 1}
+
+    # Now only the old joiner holds the level down.
     upgrade(nodes[0], kill=False)
     assert f"{joiners[1].address} runs replidict {LOWER}" in refusal_of_new_write(nodes[0])
-    new = {str(node.address): __version__ for node in everybody if node.tree == ROOT}
-    new[str(joiners[1].address)] = LOWER
-    wait_until(lambda: releases(nodes[0]) == new, "the leader has met everybody")
+    expected = {str(node.address): __version__ for node in everybody if node.tree == ROOT}
+    expected[str(joiners[1].address)] = LOWER
+    wait_until(lambda: releases(nodes[0]) == expected, "the leader has met everybody")
     upgrade(joiners[1], kill=True)
     wait_until_raised(*everybody)
     assert equal_copies(everybody) == {"k": 1}

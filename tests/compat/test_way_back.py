@@ -46,6 +46,8 @@ def test_a_restore_to_before_the_rise_has_the_old_level(path, tmp_path):
     ReplicatedDict(path, options=Options(max_feature_level=6)).close()  # it rises in two steps
     with ReplicatedDict(path) as d:
         d["k"] = 3
+
+    # The fixture wrote revisions 1 and 2 at the old level. Revision 3 came after the rise.
     for number, (at, level) in enumerate({2: OLDEST.level, moment: OLDEST.level, 3: LEVEL}.items()):
         ReplicatedDict.restore(path, tmp_path / str(number), at=at)
         assert level_of(tmp_path / str(number)) == level

@@ -252,6 +252,8 @@ def test_a_job_that_can_not_be_decoded_is_tried_again() -> None:
         assert is_tried_again()
         store.add_job(job("known", next_run_time=later))
         assert is_tried_again()
+
+        # Once the job can be decoded, or has been removed, the scheduler sleeps until the next real run time.
         codec.updated = True
         assert len(store.get_all_jobs()) == 2 and store.get_next_run_time() == later
         codec.updated = False
@@ -288,6 +290,7 @@ def test_what_others_have_changed_is_not_undone(replidict_dict: Dict) -> None:
     due = {each.id: each for each in runner.get_due_jobs(NOW)}
     assert len(due) == 5
 
+    # While the jobs run, another process changes two of them and removes two.
     moved = other.lookup_job("moved")
     changed = other.lookup_job("changed")
     assert moved is not None and changed is not None
@@ -298,6 +301,7 @@ def test_what_others_have_changed_is_not_undone(replidict_dict: Dict) -> None:
     other.remove_job("removed")
     other.remove_job("done")
 
+    # The scheduler then stores the next run times.
     for name in ("moved", "removed", "changed", "as it was"):
         due[name].next_run_time = PAST + dt.timedelta(hours=1)
         runner.update_job(due[name])
@@ -317,6 +321,8 @@ def test_a_change_does_not_bring_back_a_time(replidict_dict: Dict) -> None:
     leader = ReplidictJobStore(replidict_dict)
     other = ReplidictJobStore(replidict_dict)
     leader.add_job(job("it"))
+
+    # `other` reads the job before the scheduler stores its next run time, and writes it back afterwards.
     (due,) = leader.get_due_jobs(NOW)
     changed = other.lookup_job("it")
     due.next_run_time = NOW
@@ -326,6 +332,8 @@ def test_a_change_does_not_bring_back_a_time(replidict_dict: Dict) -> None:
     other.update_job(changed)
     found = leader.lookup_job("it")
     assert found is not None and (found.args, found.next_run_time) == (("new",), NOW)
+
+    # This modification does set the run time.
     changed.next_run_time = None
     other.update_job(changed)
     found = leader.lookup_job("it")
@@ -340,10 +348,14 @@ def test_a_job_that_has_run_is_not_due_again(replidict_dict: Dict) -> None:
     store.add_job(job("once"))
     hourly, _ = store.get_due_jobs(NOW)
     hourly.next_run_time = NOW
+
+    # Both jobs have run, but the writes that record this fail. The store remembers them.
     fail_next(replidict_dict, DiskFull("no room"))
     store.update_job(hourly)
     fail_next(replidict_dict, OutcomeUnknown)
     store.remove_job("once")
+
+    # `get_due_jobs` repeats those writes first. They fail once more, and then succeed.
     fail_next(replidict_dict, DiskFull("no room"))
     with pytest.raises(DiskFull, match="no room"):
         store.get_due_jobs(PAST)
@@ -380,12 +392,16 @@ def test_nothing_is_due_without_a_majority() -> None:
 def test_only_the_leader_runs_jobs(replidict_cluster: Cluster) -> None:
     """Jobs run only in the leader's scheduler, wherever they were added. When it shuts down, another one takes over."""
     a, b = (ReplidictJobStore(replidict_cluster[i], leader="jobs") for i in (0, 1))
+
+    # Each `ran_...` queue receives the ids of the jobs that this scheduler has run.
     with scheduler_with(a) as (first, ran_first):
         first.add_job(nothing, "date", run_date=PAST, id="one", misfire_grace_time=None)
         assert ran_first.get(timeout=WITHIN) == "one"
         with scheduler_with(b) as (second, ran_second):
             second.add_job(nothing, "date", run_date=PAST, id="two", misfire_grace_time=None)
             assert ran_first.get(timeout=WITHIN) == "two"
+
+            # The first scheduler shuts down. The second one runs the jobs, including those that the first has stored.
             first.add_job(nothing, "interval", hours=1, id="three")
             first.shutdown()
             second.add_job(nothing, "date", run_date=PAST, id="four", misfire_grace_time=None)

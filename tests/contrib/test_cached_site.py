@@ -69,6 +69,7 @@ def test_a_site_caches_ten_times_its_quota_while_the_leader_is_killed(tmp_path):
             return response.read()
 
     def browse(user, turn, victim):
+        """One user caches new pages and places orders. The session counts the orders. `victim` is a node to kill."""
         for visit in range(turn * VISITS, (turn + 1) * VISITS):
             assert len(get(user, f"/page/{PAGE}?{user}-{visit}")) == PAGE
             if victim and victim.alive:
@@ -80,6 +81,7 @@ def test_a_site_caches_ten_times_its_quota_while_the_leader_is_killed(tmp_path):
         for node in nodes:
             node.start()
         with gunicorn(raft) as url, ThreadPoolExecutor(USERS) as pool:
+            # Each turn caches about one quota. In the fifth, the first user kills the leader.
             for turn in range(10):
                 leader = nodes[leader_of([f"http://{each}" for each in http])] if turn == 4 else None
                 list(pool.map(browse, range(USERS), [turn] * USERS, [leader] + [None] * USERS))

@@ -74,6 +74,8 @@ def test_one_beat_sends_and_its_successor_carries_on(beats):
     from the last run."""
     first = beats.start({"job": 60})
     second = beats.start({"job": 60})
+
+    # `after` advances the clock by some seconds, ticks the given beats, and returns the tasks that they sent.
     assert beats.after(60, second) == [] and beats.after(0, first, second) == ["job"]
     first.close()
     assert beats.after(59, second) == [] and beats.after(1, second) == ["job"]
@@ -91,10 +93,14 @@ def test_missed_runs_are_sent_once(beats):
     """After an outage, each overdue entry is sent once, unless Celery's deadline for crontabs has passed."""
     schedules = {"interval": 60, "hourly": crontab(minute=0)}
     beats.start(schedules).close()
+
+    # No beat runs for a day and ten minutes.
     beats.after(24 * 3600 + 600)
     beat = beats.start(schedules)
     assert beats.after(0, beat) == ["interval", "hourly"]
     beat.close()
+
+    # After another outage, the crontab is ten minutes overdue, which is beyond a deadline of 60 seconds.
     beats.after(24 * 3600)
     assert beats.after(0, beats.start(schedules, beat_cron_starting_deadline=60)) == ["interval"]
 
@@ -128,6 +134,8 @@ def test_a_clock_that_was_behind_causes_no_extra_run(beats, wrong_by, is_new):
         beats.start({"job": DAY}).close()
     beats.after(wrong_by)
     beat = beats.start({"job": DAY})
+
+    # The beat ticks with the wrong clock, right after the correction, and a day later.
     assert [beats.after(seconds, beat) for seconds in (0, -wrong_by, DAY)] == [[], [], ["job"]]
 
 
@@ -186,6 +194,8 @@ def test_a_crontab_keeps_its_local_time(beats):
     schedules = {"job": crontab(hour=9, minute=0)}
     berlin = ZoneInfo("Europe/Berlin")
     runs = []
+
+    # Each of three beats runs for one day, in 48 steps of half an hour. Record the local time of each run.
     for _ in range(3):
         beat = beats.start(schedules, timezone="Europe/Berlin")
         runs += [f"{beats.now.astimezone(berlin):%d %H:%M%z}" for _ in range(48) if beats.after(1800, beat)]
@@ -197,6 +207,7 @@ def test_a_crontab_keeps_its_local_time(beats):
 def test_a_moved_crontab_waits_for_its_new_time(beats, hour, zone):
     """If a crontab's hour or time zone is changed, the entry is not sent at once just because the new time has passed
     since its last run."""
+    # The clock starts at 12:00 UTC. Both new times mean 13:00 UTC, and the change happens at 14:00.
     beats.start({"job": crontab(hour=22, minute=0)}).close()
     beats.after(2 * 3600)
     beat = beats.start({"job": crontab(hour=hour, minute=0)}, timezone=zone)
@@ -364,6 +375,7 @@ def test_a_shutdown_waits_until_the_claimed_run_is_sent(beats, monkeypatch, stop
     monkeypatch.setattr(adapter, "SHUTDOWN_WAIT", 600.0)
     beat = beats.start({"a": 60, "b": 60})
     with pytest.MonkeyPatch.context() as patch, pytest.raises(SystemExit):
+        # The beat reads the run's record again between claiming the run and sending it. SIGTERM arrives there.
         pause_at(patch, beats.d, "get", lambda: signal.raise_signal(signal.SIGTERM))
         beats.after(60, beat)
     beat.close()

@@ -110,6 +110,8 @@ def test_the_sender_is_killed_and_paused_again_and_again(tmp_path):
             failed.process.send_signal(fault)
             sender, seconds = first_to_send([beat for beat in beats if beat is not failed], at)
             assert seconds <= TTL, f"after {fault.name}"
+
+            # Resume or restart the failed beat, and wait until it logs that it stands by.
             if fault is signal.SIGSTOP:
                 failed.process.send_signal(signal.SIGCONT)
             else:
@@ -118,6 +120,8 @@ def test_the_sender_is_killed_and_paused_again_and_again(tmp_path):
                 standbys = 0
             wait_until(lambda beat=failed, before=standbys: beat.logged("stands by") > before, "the beat is back")
         ended = time.time()
+
+    # Check the runs that all beats together have sent for each task.
     for task, interval in INTERVALS.items():
         times = sorted(run.counted_from for beat in beats for run in beat.runs() if run.task == task)
         assert len(times) == len(set(times)) >= 2, "a run was sent twice"

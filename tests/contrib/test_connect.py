@@ -126,6 +126,7 @@ def test_every_adapter_follows_a_cluster_that_was_founded_again(tmp_path, monkey
     scheduler = BackgroundScheduler(timezone="UTC")
 
     def all_work(d):
+        """Use every adapter once, and return whether all of them have left their keys or locks in `d`."""
         beat.tick()
         with suppress(ReplidictError, tooz.ToozError):
             asyncio.run(in_a_loop.incr("key", 60))
@@ -150,6 +151,8 @@ def test_every_adapter_follows_a_cluster_that_was_founded_again(tmp_path, monkey
             coordinator.join_group_create(b"group")
             lock = coordinator.get_lock(b"lock")
             wait_until(lambda: all_work(d), "all adapters work")
+
+        # A new, empty cluster takes over the address.
         d = ReplicatedDict(tmp_path / "second", address=address, options=QUICK)
         stack.enter_context(d)
         stack.callback(close_all)

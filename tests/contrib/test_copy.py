@@ -159,6 +159,7 @@ def test_writes_that_read_first_are_not_committed_in_an_outage(node, address):
 
 
 def test_an_adapter_that_is_created_in_an_outage_disturbs_no_other(node, address):
+    """If a cache is created during an outage and can't connect, an existing cache still reads from its local copy."""
     pages = ReplidictCache(connect=address, linearizable=False, timeout=2)
     pages.set("page", 1)
     node.close()

@@ -144,6 +144,7 @@ SESSION = "django.contrib.sessions.cache"
 )
 def test_max_entries_limits_only_its_own_alias(aliases, settings, own, other):
     """The entries of another alias are neither counted nor evicted, although they expire first."""
+    # The limited alias has `MAX_ENTRIES=3`. `own` and `other` begin the keys of the two aliases.
     limited, unlimited = aliases(*settings)
     unlimited.set_many(kept := {f"{other}{number}": number for number in range(5)}, 100)
     for key in (keys := [f"{own}{number}" for number in range(6)]):

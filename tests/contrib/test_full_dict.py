@@ -67,6 +67,8 @@ def test_cachelib_returns_its_results_for_errors(small):
     cache = ReplidictCache(small)
     cache.set_many({"a": 1, "session:id": 1})
     leave_room(small, 0)
+
+    # Only `inc("a")` succeeds, because it needs no more room.
     found = cache.set_many({"b": 1}), cache.add("c", 1), cache.inc("d"), cache.inc("a"), cache.set("a", LARGE)
     assert found == ([], False, None, 2, False)
     with pytest.raises(DictFull):
@@ -92,6 +94,8 @@ def test_a_value_that_is_too_large_is_left_out(small, caplog, make, session, res
     cache = make(small)
     huge = bytes(QUICK.max_value_bytes + 1)
     cache.set_many({"b": "outdated", session: "kept"})
+
+    # Django's `set_many` returns the keys that failed, and cachelib's those that were stored.
     assert cache.set_many({"a": 1, "b": huge, "c": 3}) == result and not cache.add("b", huge)
     with pytest.raises(EncodingError, match=r"^a value .*max_value_bytes"):
         cache.set(session, huge)

@@ -112,6 +112,8 @@ def test_keys_do_not_collide(replidict_dict: Dict) -> None:
     second = ReplidictStorage(d=replidict_dict, prefix="second/", timeout=LONG_TIMEOUT)
     assert (first.incr("a", 60), second.incr("a", 60), first.incr("a", 60)) == (1, 1, 2)
     assert first.acquire_entry("a", 1, 60)
+
+    # `reset` returns how many keys it removed: the counter and the moving window of the first storage.
     assert (first.get("a"), first.reset(), first.get("a"), second.get("a")) == (2, 2, 0, 1)
     assert replidict_dict["mine"] == 1
 
@@ -140,6 +142,8 @@ def test_without_a_majority(replidict_cluster: Cluster) -> None:
     )
     assert client.get("/").status_code == 200
     storage = ReplidictStorage(wrap_exceptions=True, **options)
+
+    # Without a majority, the storage fails, and the fallback limit of one request a day applies.
     replidict_cluster.partition({0}, {1, 2})
     started = time.monotonic()
     assert not storage.check()
@@ -148,6 +152,8 @@ def test_without_a_majority(replidict_cluster: Cluster) -> None:
     with pytest.raises(StorageError):
         storage.incr("alice", 60)
     assert [client.get("/").status_code for _ in range(2)] == [200, 429]
+
+    # With the majority back, the limit in the dict applies again.
     replidict_cluster.heal()
     wait_until(storage.check, "the storage reaches a majority again")
     wait_until(lambda: client.get("/").status_code == 200, "it counts in the dict again", 30)

@@ -31,6 +31,8 @@ def test_old_entries_make_room(tmp_path, cache_at):
     other = cache_at(url)
     other.set("a", PAGE)
     assert pages.add("a", PAGE)
+
+    # The quota has room for two pages, so "a" and "b" are evicted. Then "d" gets a value that can never fit.
     for key in "bcd":
         pages.set(key, PAGE)
     pages.set("d", PAGE * 5)
@@ -62,10 +64,13 @@ def test_harmful_quotas_that_exist_already_get_one_warning(d, caplog, cache_in):
 def test_the_setting_replaces_an_earlier_quota(d, cache_in):
     """`max_bytes` replaces an existing quota, but only once in each process, so that an operator can change it
     afterwards."""
+    # An operator sets 9000 twice. The cache replaces that with its 5000 only the first time.
     for expected in (5000, 9000):
         d.set_quota("pages/plain/", 9000, evict=False)
         cache_in(d, prefix="pages/", max_bytes=5000).set("a", 1)
         assert d.quotas()[0].max_bytes == expected
+
+    # With `replace=False`, an existing quota is always kept.
     ensure_quota(d, "pages/plain/", 7000, replace=False)
     assert d.quotas()[0].max_bytes == 9000
 
@@ -84,6 +89,7 @@ def test_with_a_token_one_warning_names_the_command(tmp_path, caplog, cache_in):
     """A cache with a token can't set its quota, so it works without one, and logs the command that sets it. Once that
     command has run, the cache evicts, and no longer warns."""
     with node_and_token(tmp_path) as (node, token):
+        # All three entries are kept at first. After the command from the warning has run, only two fit.
         for kept in (3, 2):
             with ReplicatedDict.connect(node.status().address, token=token, timeout=60) as d:
                 for key in "abc":
@@ -109,6 +115,7 @@ def test_sessions_under_the_quota_get_a_warning(d, monkeypatch, caplog):
     with pytest.warns(UserWarning, match="logs their users out.*replidict quota remove cachelib/"):
         cachelib.ReplidictCache(d, max_bytes=5000).set("session:id", 1)
 
+    # Fake Django's settings and caches, so that sessions are stored in a cache with the prefix "site/".
     class Caches(dict):
         all = dict.values
 
@@ -121,6 +128,8 @@ def test_sessions_under_the_quota_get_a_warning(d, monkeypatch, caplog):
     # With sessions in the database, there is no such warning.
     settings.SESSION_ENGINE = "django.contrib.sessions.backends.db"
     django_cache(d, prefix="site/", max_bytes=5000).set("page", 1)
+
+    # The log has the other warning for both prefixes, with the command that removes each quota.
     for prefix in "cachelib/", "site/":
         assert f"every other cache with the prefix {prefix!r}" in caplog.text
     advised = re.findall(r"all processes, run: replidict quota remove (\S+)", caplog.text)

@@ -82,6 +82,8 @@ def renew(dcs, lsn=None):
 
 
 def test_another_patroni_reads_all_that_one_has_written(client):
+    """One Patroni reads everything that another has written: the initialization, the leader, the members, the
+    configuration, the history, a failover request and the synchronous state."""
     a = client("a")
     b = client("b")
     assert b.get_cluster().is_empty()
@@ -103,6 +105,7 @@ def test_another_patroni_reads_all_that_one_has_written(client):
 
 
 def test_only_its_holder_renews_or_deletes_the_leader_key(client):
+    """Only the Patroni that holds the leader key can renew or delete it, and no other can acquire it meanwhile."""
     a = client("a")
     b = client("b")
     assert a.attempt_to_acquire_leader() and not b.attempt_to_acquire_leader()
@@ -118,12 +121,15 @@ def test_a_hung_patroni_loses_its_keys_although_its_process_lives(cluster, clien
     a = client("a")
     b = client("b")
     assert a.attempt_to_acquire_leader() and a.touch_member({})
+
+    # Only the leader key is renewed, so after 800 seconds only the member key is gone.
     cluster.clock.advance(400)
     assert renew(a)
     cluster.clock.advance(400)
     seen = a.get_cluster()
     assert (seen.leader.name, seen.members) == ("a", [])
 
+    # The leader key expires too. `a` can still renew it, but not after `b` has taken it.
     cluster.clock.advance(400)
     assert b.get_cluster().leader is None
     assert a.update_leader(seen, None), "nobody else has taken the key"
@@ -227,6 +233,7 @@ def test_patroni_notifies_systemd_without_its_library():
 
 
 def test_without_a_majority_calls_fail_after_the_current_retry_timeout(start):
+    """Without a majority, Patroni's calls raise `DCSError` after the `retry_timeout` that was set last."""
     with Cluster(3) as cluster:
         a = start("a", connect=[member.address for member in cluster[0].members()], retry_timeout=600)
         assert a.take_leader()
@@ -254,6 +261,7 @@ def test_only_changed_values_wake_patroni(cluster, client, monkeypatch):
     monkeypatch.setattr(ReplidictDCS, "_is_urgent", lambda dcs, e: seen.append(e.key) or is_urgent(dcs, e))
 
     def woken():
+        """Return whether `a` and `b` were woken since the last call."""
         seen.clear()
         cluster[0].increment("/service/test/mark")
         wait_until(lambda: seen.count("/service/test/mark") == 2, "both have seen all changes")
@@ -266,12 +274,16 @@ def test_only_changed_values_wake_patroni(cluster, client, monkeypatch):
     assert woken() == (False, True)
     assert b.set_config_value("{}")
     assert woken() == (True, True)
+
+    # The leader key expires.
     cluster.clock.advance(700)
     assert woken() == (True, True)
     assert LEADER not in cluster[0]
 
 
 def test_a_reload_applies_the_ttl_at_once_and_reports_what_needs_a_restart(cluster, client, caplog):
+    """Reloading the configuration applies a new ttl at once, and wakes Patroni's loop. A change to the `replidict`
+    section only logs that a restart is needed."""
     a = client("a")
     reloaded = {"ttl": 9000, "loop_wait": 1000, "retry_timeout": 60, "replidict": {"connect": [address_of(cluster)]}}
     a.reload_config(reloaded)
@@ -282,6 +294,8 @@ def test_a_reload_applies_the_ttl_at_once_and_reports_what_needs_a_restart(clust
 
 
 def test_citus_groups_and_scopes_are_separate(cluster, client):
+    """Each Citus group and each scope has its own leader key. The coordinator and a worker see each other's leaders,
+    and deleting the worker's cluster leaves the others alone."""
     coordinator = client("c", group=0)
     worker = client("w", group=1)
     other = client("o", scope="test2")
@@ -294,6 +308,8 @@ def test_citus_groups_and_scopes_are_separate(cluster, client):
 
 
 def test_a_client_waits_for_its_cluster_and_follows_one_that_was_founded_again(start, tmp_path):
+    """A Patroni client can start before its cluster, and works once that is up. It also follows a new cluster at the
+    same address."""
     # Nothing listens at the address yet.
     [address] = free_addresses(1)
     a = start("a", connect=address, retry_timeout=0.2)
@@ -315,6 +331,8 @@ def test_a_client_waits_for_its_cluster_and_follows_one_that_was_founded_again(s
 
 
 def test_a_member_that_starts_alone_after_a_crash_is_woken_once_the_majority_is_back(start, tmp_path):
+    """If a member restarts after a crash while its peer is down, its calls fail. `watch` wakes it when the majority is
+    back, and again at the next change."""
     peers = free_addresses(2)
     section = {"data_dir": str(tmp_path / "a"), "address": peers[0], "peers": peers}
     other = partial(ReplicatedDict, tmp_path / "b", address=peers[1], peers=peers, timeout=60)
@@ -345,6 +363,8 @@ def test_a_member_that_starts_alone_after_a_crash_is_woken_once_the_majority_is_
     [("secret", "discover"), ("secret_file", "peers"), ("tls", "peers"), ("tls", "discover")],
 )
 def test_a_member_a_client_and_patronictl_share_a_cluster(start, tmp_path, certificates, protection, founding):
+    """A Patroni that is a member, one that only connects, and patronictl all see the same leader, with each kind of
+    credentials. patronictl creates no directory, and a wrong secret is a fatal error."""
     # Write the credentials for each kind of protection.
     (tmp_path / "secret").write_text(f"{SECRET}\n")
     tls = {name: str(getattr(certificates.good, name)) for name in ("cert", "key", "ca")}
@@ -392,6 +412,8 @@ def test_wrong_settings_are_explained(section, message):
 
 
 def test_every_setting_has_an_environment_variable(monkeypatch):
+    """Each setting of the `replidict` section can be given as a `PATRONI_REPLIDICT_...` variable, and is converted to
+    its type. Reading the variables removes them from the environment."""
     variables = {
         "DATA_DIR": "data", "ADDRESS": "a:1", "DISCOVER": "a:1, b:1", "VOTER_COUNT": "3", "SECRET": "12345678",
         "INSECURE": "false", "OPTIONS_ELECTION_TIMEOUT": "2", "LISTEN": "",
@@ -439,6 +461,8 @@ def patroni_yml(tmp_path):
 
 @pytest.mark.slow
 def test_validate_config_checks_the_section_and_the_rest(patroni_yml, tmp_path):
+    """`--validate-config` accepts a valid file without starting a node. It reports errors both in the `replidict`
+    section and elsewhere, and doesn't show the secret."""
     section = MEMBER | {"data_dir": str(tmp_path / "node"), "secret": SECRET}
     assert launch("replidict-patroni", "--validate-config", patroni_yml(section)) == (0, "")
     assert not (tmp_path / "node").exists()
@@ -467,6 +491,8 @@ def test_a_directory_that_patroni_may_delete_is_refused(patroni_yml, tmp_path, f
 
 @pytest.mark.slow
 def test_validate_config_names_the_section_if_there_is_no_store(patroni_yml):
+    """If the name of the `replidict` section is misspelled, `--validate-config` fails and says that the section is
+    missing."""
     file = patroni_yml(MEMBER)
     file.write_text(file.read_text().replace("replidict:", "replidct:"))
     assert launch("replidict-patroni", "--validate-config", file) == (
@@ -476,6 +502,8 @@ def test_validate_config_names_the_section_if_there_is_no_store(patroni_yml):
 
 
 def test_closing_the_dict_at_exit_logs_no_warning(start, tmp_path, monkeypatch, caplog):
+    """If the dict is closed under a running Patroni store, as happens at exit, the store's watching thread ends without
+    logging anything."""
     peers = free_addresses(2)
     with ReplicatedDict(tmp_path / "a", address=peers[0], peers=peers) as d:
         monkeypatch.setattr("replidict.contrib.patroni.open_dict", lambda **_: d)
@@ -487,6 +515,8 @@ def test_closing_the_dict_at_exit_logs_no_warning(start, tmp_path, monkeypatch, 
 
 @pytest.mark.slow
 def test_patronictl_needs_only_environment_variables(cluster, client, tmp_path):
+    """`replidict-patronictl` works without a configuration file, given only environment variables. With a wrong secret,
+    it fails without a traceback."""
     assert client("a").set_config_value('{"ttl": 45}')
     variables = {"PATRONI_REPLIDICT_CONNECT": address_of(cluster), "XDG_CONFIG_HOME": str(tmp_path)}
     assert launch("replidict-patronictl", "edit-config", "test", "--force", "-s", "ttl=50", **variables)[0] == 0

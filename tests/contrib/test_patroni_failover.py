@@ -15,6 +15,8 @@ pytestmark = [
 
 
 def test_a_lost_primary_is_replaced_and_a_primary_without_a_majority_demotes_itself():
+    """With three real Patroni machines, a killed primary is replaced, and no row is lost. When a second machine is
+    killed, the new primary has no majority, and becomes read-only."""
     with machines(3, secret="the secret of this test") as running:
         first = primary_of(running)
         wait_for(
@@ -25,6 +27,7 @@ def test_a_lost_primary_is_replaced_and_a_primary_without_a_majority_demotes_its
         for part in ("replidict-patroni", "bin/postgres", "replidict/node/sharing"):
             assert any(part in command for command in commands), f"{part} must be among the killed processes"
 
+        # Kill the primary's machine.
         first.kill()
         running = [machine for machine in running if machine is not first]
         second = primary_of(running)
@@ -36,6 +39,7 @@ def test_a_lost_primary_is_replaced_and_a_primary_without_a_majority_demotes_its
         # patronictl also works with the configuration of the machine that is down.
         wait_for(lambda: first.roles().get(second.name) == "Leader", "patronictl lists the new primary")
 
+        # Kill the remaining replica's machine too.
         before = len(second.log.read_text())
         last.kill()
         wait_for(lambda: second.query("SELECT pg_is_in_recovery()") == [(True,)], "the primary is read-only")

@@ -43,6 +43,8 @@ def test_the_figures_are_those_of_metrics(replidict_dict: Dict) -> None:
         assert collected(of_aio)["replidict_keys"] == exported["replidict_keys"]
         with TestClient(asgi(replidict_dict), base_url="http://localhost") as client:
             served = families(client.get("/metrics").text)
+
+    # Each metric is a tuple of its type, description and samples. Some values change between the two readings.
     of_http = {name for name in served if name.startswith(("replidict_http_", "process_"))}
     unsteady = "digest", "scrub", "room", "watchers", "_seconds"
     changing = {name for name in exported if any(word in name for word in unsteady)}
@@ -74,6 +76,7 @@ def test_a_wrong_argument_is_refused_at_once() -> None:
 
 def test_nodes_are_told_apart(replidict_cluster: Cluster) -> None:
     """The metrics of each node contain its address and role, and whether it knows a leader."""
+    # Each metric is a tuple of its type, description and samples. A sample is its labels and its value.
     pages = [collected(replidict_cluster[i]) for i in range(3)]
     addresses = {page["replidict_node_info"][2][0][0]["address"] for page in pages}
     roles = [labels["role"] for page in pages for labels, value in page["replidict_role"][2] if value]
@@ -109,6 +112,8 @@ def test_only_the_fullest_quotas_have_labels(d, monkeypatch):
     """Only the fullest quotas get their own labels in the metrics, and one that refuses writes comes before one that
     evicts. The totals cover all quotas."""
     monkeypatch.setattr("replidict.contrib.prometheus.MAX_QUOTAS", 2)
+
+    # "a/" and "b/" evict, and keep one value each. The third quota is the emptiest, but it refuses writes.
     for prefix, size, count in (("a/", 720, 3), ("b/", 700, 2), ('"strict"\n', 600, 1)):
         d.set_quota(prefix, 1000, evict=count > 1)
         for number in range(count):
@@ -116,6 +121,8 @@ def test_only_the_fullest_quotas_have_labels(d, monkeypatch):
     found = {name: samples for name, (_, _, samples) in collected(d).items()}
     strict = {"prefix": '"strict"\n', "evict": "false"}
     cache = {"prefix": "a/", "evict": "true"}
+
+    # The used bytes include the key and the overhead of an entry.
     assert found["replidict_quota_used_bytes"] == [(strict, 873), (cache, 986)]
     assert found["replidict_quota_max_bytes"] == [(strict, 1000), (cache, 1000)]
     assert found["replidict_quota_evicted"] == [(strict, 0), (cache, 2)]

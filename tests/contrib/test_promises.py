@@ -349,6 +349,8 @@ def test_a_counter_that_expires_under_an_increment(replidict_dict, downtime, mon
     cache = ReplidictCache(replidict_dict, default_timeout=600)
     increment = ReplicatedDict.increment
     cache.inc("visits")
+
+    # Clear the dict just before each increment, as if the counter had expired.
     monkeypatch.setattr(ReplicatedDict, "increment", lambda d, *a, **named: d.clear() or increment(d, *a, **named))
     assert cache.inc("visits") == 1
     downtime(3600)
@@ -417,11 +419,15 @@ def test_a_token_needs_only_the_adapter_s_prefix(tmp_path, copy, downtime):
             assert [name for name, read in reads_of(d).items() if not read()] == []
             caches = [django_cache(d), ReplidictCache(d), key_value_cache(d)]
             assert caches[0].touch("new", 7200) and not caches[0].add("new", 2)
+
+            # Only Django's entry was extended, so it alone is left after an hour.
             downtime(3600)
             assert [cache.get("new") for cache in caches] == [1, None, None]
             for cache in caches:
                 cache.delete("new")
                 cache.clear()
+
+            # A key with a plain ttl is an entry in the older format.
             node.set("django.cache/:1:old", 1, ttl=600)
             with pytest.raises(AccessDenied, match=DEADLINES):
                 caches[0].get("old")
@@ -431,15 +437,21 @@ def test_entries_of_level_5_end_when_they_should(tmp_path, downtime):
     """At feature level 5, an entry's deadline is in a second key. After the upgrade, that deadline still applies until
     a write gives the entry its own."""
     names = ["read", "added", "touched late", "touched", "rewritten"]
+
+    # At level 5, five entries and a counter get six second keys.
     with ReplicatedDict(tmp_path, options=Options(max_feature_level=5), timeout=60) as d:
         django_cache(d).set_many(dict.fromkeys(names, 1), 600)
         assert ReplidictCache(d).inc("visits") == 1 and len(d.sub(DEADLINES)) == 6
+
+    # After the upgrade, all entries are still there. Only "touched" gets a new deadline.
     with ReplicatedDict(tmp_path, timeout=60) as d:
         wait_until(lambda: d.status().feature_level >= 6, "the upgrade")
         cache = django_cache(d)
         second_keys = dict(d.sub(DEADLINES))
         assert [*cache.get_many(names)] == names and ReplidictCache(d).inc("visits") == 2
         assert cache.touch("touched", 7200) and not cache.add("added", 2)
+
+        # The old deadlines pass. Writes now treat those entries as absent, and leave the second keys alone.
         downtime(3600)
         cache.set("rewritten", 2, 300)  # the dict removes it before its old second key
         assert cache.add("added", 2, 300) and not cache.touch("touched late", 7200)
@@ -467,7 +479,11 @@ def test_a_deadline_survives_revert(d, tmp_path, downtime):
     cache.set_many({"deleted": 1, "undated": 1}, 600)
     past = Archive(tmp_path / "d").at()
     cache.delete("deleted")
+
+    # `expire` gives the key a plain ttl, which drops its wall-clock deadline.
     d.expire("django.cache/:1:undated", 600)
+
+    # The result counts the keys that were added, changed and deleted.
     assert d.revert(past) == (1, 1, 0) and len(cache.get_many(["deleted", "undated"])) == 2
     downtime(3600)
     assert cache.get_many(["deleted", "undated"]) == {}

@@ -167,6 +167,8 @@ def test_adapters_with_different_tokens_share_nothing(node):
     other."""
     address = node.status().address
     tokens = {name: node.create_token(name, write=[f"{name}/", f"replidict.expires/{name}/"]) for name in "ab"}
+
+    # `a` and `b` use their own token and prefix. `wrong` uses the token "b" with the prefix "a/".
     a, b, wrong = (ReplidictCache(connect=address, token=tokens[x], prefix=f"{y}/") for x, y in ("aa", "bb", "ba"))
     assert a.set("key", 1) and b.set("key", 2) and a._opener() is not b._opener() is wrong._opener()
     assert tokens["a"] not in repr(a._opener._source)
@@ -199,6 +201,8 @@ def test_clear_needs_the_right_to_do_it(node, tmp_path):
     token = node.create_token("app", read=["django.cache/other:"], write=[own, "replidict.expires/" + own])
     url = url_with(node, tmp_path, token)
     own_cache = django.ReplidictCache(url, {"KEY_PREFIX": "mine"})
+
+    # Each of these would delete keys that the token may not write.
     for clear in (
         django.ReplidictCache(url, {}).clear,
         ReplidictCache(url).clear,
@@ -245,6 +249,7 @@ def test_a_refusal_names_the_second_keys_if_they_are_needed(tmp_path, level, gra
     """At feature level 5, and for an entry stored at that level, the deadline is in a second key. `AccessDenied` then
     names that key's prefix, too."""
     with cluster(tmp_path, 1, secret=SECRET, options=replace(QUICK, max_feature_level=level), timeout=60) as (node,):
+        # Store an entry without a deadline of its own, and give its key a ttl, as an entry of level 5 has.
         assert ReplidictCache(node, prefix="a/").set("old", 1, 0) and node.expire(next(iter(node)), 600)
         cache = ReplidictCache(url_with(node, tmp_path, node.create_token("app", write=[granted])), prefix="a/")
         with pytest.raises(AccessDenied, match=r"needs write access to a/ and replidict\.expires/a/$"):
@@ -260,11 +265,15 @@ def test_adapters_read_their_token_again_when_it_is_revoked(node, tmp_path):
     cache = ReplidictCache(**by_function)
     storage = AsyncReplidictStorage(url, timeout=60)
     beat = Scheduler(Celery(broker="memory://", set_as_current=False, changes={"beat_replidict": url + "&ttl=1"}))
+
+    # Three times, write a new token to the file and revoke the previous one.
     for number in range(1, 4):
         assert cache.inc("n") == asyncio.run(storage.incr("n", 600)) == number
         url_with(node, tmp_path, node.create_token(str(number), write=""))
         node.revoke_token(str(number - 1))
     wait_until(lambda: beat.tick() >= 0 and beat._was_connected, "beat has connected")
+
+    # This time, the token is revoked before there is a new one.
     node.revoke_token("3")
     wait_until(lambda: beat.tick() >= 0 and not node.scan("celery/default/sender"), "beat is locked out")
     url_with(node, tmp_path, node.create_token("4", write=""))
@@ -308,6 +317,8 @@ def test_a_call_that_meets_the_revocation_runs_again(node, tmp_path):
     """If the token is revoked in the middle of a cache call, the call is repeated with the new token."""
     cache = django.ReplidictCache(url_with(node, tmp_path, node.create_token("old", write="")), {})
     cache.set("key", 1)
+
+    # Write a new token to the file that the cache's URL names.
     url_with(node, tmp_path, node.create_token("new", write=""))
     cache.validate_key = lambda key: node.revoke_token("old")  # revokes the token during the call
     cache.delete_many(iter(["key"]))

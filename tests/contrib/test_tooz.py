@@ -156,6 +156,7 @@ def test_no_heartbeat_restores_a_member_that_leaves(here: Any, monkeypatch: pyte
     set_many = here._d.set_many
 
     def meanwhile(*args: Any, **named: Any) -> Any:
+        """Just before the heartbeat writes the memberships, give the other thread time to leave the group."""
         leaving.start()
         leaving.join(0.3)
         return set_many(*args, **named)

@@ -169,6 +169,7 @@ def requests_lost(weather):
 
 
 def test_a_request_that_hangs_forever_is_given_up(tmp_path, archive, weather, monkeypatch, caplog):
+    """If a request to the archive never returns, the node gives up on it, logs that, and uploads the writes again."""
     with ReplicatedDict(tmp_path / "node", archive=archive, options=OFTEN) as d, requests_lost(weather) as recover:
         increment_n(d, 3)
         recover()
@@ -179,6 +180,7 @@ def test_a_request_that_hangs_forever_is_given_up(tmp_path, archive, weather, mo
 
 
 def test_a_follower_uploads_if_the_leader_hangs(tmp_path, archive, weathers, monkeypatch):
+    """If the leader's requests to the archive hang, a follower uploads the writes instead."""
     monkeypatch.setattr(upload, "REQUEST_TIMEOUT", 0.1)
     monkeypatch.setattr(archiving, "GIVE_UP_AFTER", 10**6)
     with cluster(tmp_path, archive=archive, options=Options(archive_interval=0.05)) as nodes:
@@ -226,6 +228,8 @@ def test_a_new_leader_without_the_history_leaves_no_gap(tmp_path, archive, weath
     how = {"archive": archive, "options": replace(RARELY, log_retain=1), **credentials()}
     with ReplicatedDict(tmp_path / "old", address=first, **how) as old:
         wait_until(lambda: files_in(archive), "the first upload has begun")
+
+        # Write until the Raft log is compacted, so that a new member must start from a snapshot.
         while node_of(old).store.log.start.index < 10:
             increment_n(old, 100)
         with ReplicatedDict(tmp_path / "new", address=second, join=first, **how) as new:
@@ -282,6 +286,8 @@ def test_a_single_node_does_not_start_over_but_can_be_restored(tmp_path, lost):
     cluster writes to its own folder of the archive. Readers get the latest folder, unless they name an earlier one."""
     with pytest.raises(StorageError, match=r"has data.*replidict restore"):
         ReplicatedDict(tmp_path / "node", archive=lost)
+
+    # So far, the archive has one folder: that of the lost cluster, in which "n" is 2.
     [part] = lost.iterdir()
     files = files_in(lost)
     for expected, name in enumerate(["node", "again"], 3):
@@ -289,6 +295,8 @@ def test_a_single_node_does_not_start_over_but_can_be_restored(tmp_path, lost):
         with ReplicatedDict(tmp_path / name, archive=lost) as d:
             assert d.increment("n") == expected
     assert (Archive(lost).at(None)["n"], Archive(part).at(None)["n"]) == (4, 2)
+
+    # Revisions jump at a restore, so no cluster has had revision 1000.
     with pytest.raises(HistoryLost, match=rf"earlier cluster.*{part.name}"):
         Archive(lost).at(1000)
     assert Archive(lost).at(1).revision == 1
@@ -325,12 +333,14 @@ def test_nodes_with_discover_wait_for_the_restored_one(tmp_path, lost):
                 )
         ReplicatedDict.restore(lost, tmp_path / "first", address=addresses[0])
         with ReplicatedDict(tmp_path / "first", address=addresses[0], **how):
+            # The archived dict had "n" at 2.
             assert second.increment("n", timeout=60) == 3
             wait_until_uploaded(second)
     assert Archive(lost).at(None)["n"] == 3
 
 
 def test_nodes_with_discover_found_over_an_empty_archive(tmp_path, archive):
+    """A node with `discover=` creates a cluster if its archive is empty, and uploads to that archive."""
     [address] = free_addresses(1)
     with ReplicatedDict(
         tmp_path / "node", address=address, discover=address, voter_count=1, archive=archive, **credentials()
@@ -340,6 +350,8 @@ def test_nodes_with_discover_found_over_an_empty_archive(tmp_path, archive):
 
 
 def test_a_founder_looks_again_if_the_archive_does_not_answer(archive, weather, monkeypatch):
+    """If the archive doesn't answer when a node wants to create a cluster, the node waits and says why. It asks again,
+    and continues once it knows that the archive is empty."""
     monkeypatch.setattr(founding_guard, "LISTING_TIMEOUT", 0.05)
     guard = founding_guard.FoundingGuard(FragileFolder(archive, weather), "")
     with requests_lost(weather) as recover:
@@ -349,6 +361,8 @@ def test_a_founder_looks_again_if_the_archive_does_not_answer(archive, weather, 
 
 
 def test_founders_with_peers_leave_the_archive_of_another_cluster_alone(tmp_path, lost, caplog):
+    """If a new cluster that is created with `peers=` finds another cluster's data in its archive, it uploads nothing.
+    It logs the advice to restore, and reports an `archive_lag`."""
     files = files_in(lost)
     with cluster(tmp_path, 2, archive=lost, options=OFTEN) as nodes:
         increment_n(nodes[0], 1)
@@ -381,6 +395,7 @@ def test_a_program_that_runs_for_a_moment_renews_and_prunes_its_archive(tmp_path
     old segments are pruned."""
 
     def is_pruned():
+        """Run the program once, and return whether the segment that begins at log index 1 is gone."""
         with ReplicatedDict(tmp_path / "node", archive=archive, options=Options(archive_retain=0.1)) as d:
             runs = d.increment("n")
         assert Archive(archive).at() == {"n": runs}

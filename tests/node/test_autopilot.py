@@ -156,6 +156,8 @@ def test_the_vote_moves_when_a_program_exits_on_sigterm(tmp_path):
 
 
 def test_the_founders_are_spread_over_the_zones_which_are_shown(tmp_path):
+    """A new cluster of five nodes in three zones chooses one voter in each zone from the start. The zones appear in the
+    status, the commands and the metrics."""
     with ExitStack() as stack:
         machines = Machines(tmp_path, stack)
         machines.addresses = free_addresses(5)
@@ -198,6 +200,8 @@ def test_a_forgotten_member_reconnects_unless_it_was_removed(machines):
 
 
 def test_a_forgotten_member_returns_after_all_others_were_replaced(machines):
+    """A member that was forgotten while it was down rejoins and gets the data, even if all the members that it knew
+    have been replaced since."""
     old = list(machines.addresses)
     (absent,) = machines.add(1)
     machines.nodes[absent]["k"] = 1

@@ -165,6 +165,7 @@ def test_a_damaged_row_stops_the_node(d: Dict, tmp_path: Path) -> None:
 def test_close_ends_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, during: str) -> None:
     """`close` doesn't wait for a running backup. The backup raises `ClosedError` and leaves no file, and the directory
     can be reopened immediately."""
+    # Have the backup check the disk space at once during the copy, or not until the check of the finished file.
     monkeypatch.setattr(snapshot, "STEPS_A_ROW", 1 if during == "the copy" else 1 << 20)
     monkeypatch.setattr(snapshot, "COPY_BYTES", 1)
     monkeypatch.setattr(snapshot, "CHECK_ROWS", 1)
@@ -454,6 +455,8 @@ def test_not_before_the_newest_is_old(tmp_path: Path, monkeypatch: pytest.Monkey
         with ReplicatedDict[Any, Any](tmp_path / "d") as d:
             d["k"] = 1
             wait_until(lambda: len(snapshots_in(tmp_path / "d")) == 1, "the first is taken")
+
+    # A second run makes a change. Then the snapshot is dated half an hour back, and after that into the future.
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
         d["k"] = 2
         (path,) = snapshots_in(tmp_path / "d")
@@ -499,6 +502,8 @@ def test_no_room_for_snapshots(tmp_path: Path, caplog: pytest.LogCaptureFixture)
             tried: set[float] = set()
 
             def tried_again() -> bool:
+                """Each failed snapshot sets a new time for the next attempt, so the distinct times count the
+                attempts."""
                 d["k"] = len(tried)
                 tried.add(runner_of(d).parts.automatic._regular_allowed_at)
                 return len(tried) > 4
@@ -516,6 +521,8 @@ def test_forgotten_while_a_snapshot_is_taken(tmp_path: Path, monkeypatch: pytest
     partial snapshot is left, and the data is intact."""
     d = ReplicatedDict[Any, Any](tmp_path / "d")
     runner = runner_of(d)
+
+    # A reference cycle keeps the dict alive until `collect` runs the garbage collector.
     cycle: list[Any] = [d]
     cycle.append(cycle)
     arrived = threading.Event()
@@ -526,6 +533,7 @@ def test_forgotten_while_a_snapshot_is_taken(tmp_path: Path, monkeypatch: pytest
         assert go_on.wait(30)
         gc.collect()
 
+    # The snapshot thread checks the disk space after each piece that it copies. Have it call `collect` there.
     monkeypatch.setattr(snapshot, "COPY_BYTES", 1)
     monkeypatch.setattr(backups, "_check_room", lambda _, needed: None if needed else collect())
     gc.disable()

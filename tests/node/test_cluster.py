@@ -69,6 +69,8 @@ def test_a_write_is_a_short_path(nodes: list[Dict], monkeypatch: pytest.MonkeyPa
     counts_after_each_write: list[list[int]] = []
 
     def profile(position: int) -> None:
+        """Count the Python calls of the calling thread in `counts[position]`."""
+
         def count(frame: FrameType, event: str, argument: object) -> None:
             is_emulation = frame.f_code.co_filename.endswith("sitecustomize.py")  # see tools/macos
             counts[position] += event == "call" and not is_emulation
@@ -76,6 +78,7 @@ def test_a_write_is_a_short_path(nodes: list[Dict], monkeypatch: pytest.MonkeyPa
         sys.setprofile(count)
 
     def in_nodes(do: Callable[[int], None], options: Options) -> None:
+        """Give each node these options, and run `do` in its thread."""
         for position, node in enumerate(nodes):
             node_of(node).engine.state.options = options
             node_of(node).call_and_wait(partial(do, position))
@@ -90,6 +93,8 @@ def test_a_write_is_a_short_path(nodes: list[Dict], monkeypatch: pytest.MonkeyPa
     finally:
         sys.setprofile(None)
         in_nodes(lambda position: sys.setprofile(None), options)
+
+    # Find the calls of each write. The leader's include those of this thread.
     for position, node in enumerate(nodes):
         totals = [each[position] + (each[3] if node is leader else 0) for each in counts_after_each_write]
         calls = sorted(after - before for before, after in pairwise(totals) if after > before)

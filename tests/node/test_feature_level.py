@@ -169,9 +169,13 @@ class HelloOfTheFirst(msgspec.Struct, frozen=True, array_like=True, tag=1):
 def test_the_first_release_is_refused_in_words_that_it_reads() -> None:
     """Release 0.1.0 and this one can decode each other's `Hello`, so the older node gets a useful error."""
     fields = ("replidict", 1, "plain", "c", "n", LOW, bytes(32))
+
+    # Each release decodes the other's message.
     old = msgspec.msgpack.decode(encode(HelloOfTheFirst(*fields)), type=Hello)
     assert old.release == Release(1, "0.1.0")
     assert msgspec.msgpack.decode(encode(Hello(*fields, *THIS)), type=HelloOfTheFirst) == HelloOfTheFirst(*fields)  # type: ignore[arg-type]
+
+    # This release answers the old `Hello` with a refusal, which has tag 3. A frame begins with 4 bytes of length.
     called = End(HIGH, security_for(HIGH, None, None, False), called=None)
     called.receive(frame(encode(HelloOfTheFirst(*fields))))
     tag, code, text = msgspec.msgpack.decode(called.take()[4:])
@@ -193,6 +197,7 @@ def test_a_release_that_is_too_old_is_refused(mode: Mode, who: str, certificates
     def accept(address: str, release: Release) -> None:
         return None
 
+    # `HIGH` and `LOW` are the two addresses. Each end calls its `meet` function with the other's address and release.
     caller = End(HIGH, security, called=LOW, meet=refuse if who == "caller" else accept)
     called = End(LOW, security, called=None, meet=refuse if who == "called" else accept)
     assert assert_refused(caller, called, "version") == "too old"
@@ -233,11 +238,15 @@ def test_an_older_node_that_is_just_being_let_in_is_sent_nothing() -> None:
         engine = first.node.engine
         link = engine.peers[third.address]
         until(simulated, lambda: link.connected, "the older one has been let in")
+
+        # Upgrade the first node's database while the old node seems to be still connecting.
         link.connected = False  # as if it were still connecting
         with engine.store.file.errors("write"), engine.store.file.transaction():
             engine.store.file.format.upgrade_to(LEVEL)
         first.wake()
         simulated.loop.run_until(simulated.loop.now + 0.01)
+
+        # Undo the pretence. The first node then drops the old node, but not the other peer.
         link.connected = True
         engine.needs_full_step = True
         first.wake()

@@ -297,14 +297,20 @@ def test_a_member_that_was_away_stops_nobody(tmp_path: Path, stack: ExitStack) -
     first = stack.enter_context(ReplicatedDict[Any, Any](tmp_path / "first", address=founder, timeout=30))
     nodes = [first, *(stack.enter_context(open_joining(tmp_path, each, first)) for each in (other, removed))]
     assert_settled(nodes)
+
+    # The third member is removed while it is down.
     nodes[2].close()
     nodes[0].remove_peer(removed, timeout=30)
+
+    # The founder is removed, joins again with an empty directory, and becomes the only member.
     nodes[1].remove_peer(founder, timeout=30)
     nodes[0].close()
     rejoined = stack.enter_context(open_joining(tmp_path, founder, nodes[1]))
     assert_settled([nodes[1], rejoined])
     rejoined.remove_peer(other, timeout=30)
     wait_until(lambda: voters(rejoined) == [founder], "it is alone")
+
+    # The third member returns with its old directory.
     with pytest.raises(RemovedError), open_joining(tmp_path, removed, rejoined) as returned:
         returned.barrier(timeout=30)
     copy_of(rejoined).engine.on_identity_conflict(removed, Lineage())  # what a release before 0.8.0 reports instead
@@ -407,6 +413,8 @@ def test_removed_while_it_is_there(tmp_path: Path, rank: int) -> None:
     with cluster(tmp_path) as nodes:
         leader = leader_of(nodes)
         nodes.sort(key=lambda node: (node is not leader, address_of(node)))
+
+        # The leader is now first, so rank 0 is the leader and rank 2 a follower.
         leaver = nodes[rank]
         remaining = [node for node in nodes if node is not nodes[rank]]
         address = address_of(leaver)
@@ -416,6 +424,8 @@ def test_removed_while_it_is_there(tmp_path: Path, rank: int) -> None:
         remaining[0].remove_peer(address, timeout=30)
         assert isinstance(stop_errors.get(timeout=30), RemovedError)
         assert_removed(leaver)
+
+        # The others keep working, and the removed node can't be opened with or without `join=`.
         remaining[1].set("key", "goes on", timeout=30)
         for join in (None, address_of(remaining[0])):
             with pytest.raises(RemovedError, match="empty directory and join="):
@@ -476,8 +486,8 @@ def test_a_change_that_runs_out_of_time_gives_its_reason(tmp_path: Path, monkeyp
         node = copy_of(alone)
         call = node.call
         # The node's thread gets to the first request, but not to the second.
-        ways = iter([call, lambda function: Call(function, None)])
-        monkeypatch.setattr(node, "call", lambda function: next(ways, call)(function))
+        behaviours = iter([call, lambda function: Call(function, None)])
+        monkeypatch.setattr(node, "call", lambda function: next(behaviours, call)(function))
         with pytest.raises(NotCommitted, match="no leader could be reached"):
             alone.remove_peer(addresses[1], timeout=2)
 
@@ -527,10 +537,14 @@ def test_the_configuration_says_who_is_at_an_address(tmp_path: Path) -> None:
 
     with cluster(tmp_path) as nodes:
         (address,) = free_addresses(1)
+
+        # The configuration doesn't name the address yet, and the id "first" was seen there.
         member = copy_of(nodes[0]).store.member
         copy_of(nodes[0]).call(lambda: member.set_first_seen({address: "first"})).result(30)
         assert refusal_for(nodes[0], "first") is None
         assert "was first and is now second" in str(refusal_for(nodes[0], "second"))
+
+        # Now the configuration names the id "second".
         runner_of(nodes[0]).cluster.admit(address, "second", False, 30)
         for node in nodes:
             node.barrier()

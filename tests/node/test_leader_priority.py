@@ -22,6 +22,8 @@ def test_the_preferred_node_leads_until_its_disk_gets_slow(tmp_path, monkeypatch
             for n, address in enumerate(addresses)
         )
         wait_until(lambda: preferred.status().is_leader, "the highest priority leads")
+
+        # Delay each of the leader's commits by 0.1 seconds, and keep writing until another node leads.
         store = node_of(preferred).store
         commit = store.commit
         monkeypatch.setattr(store, "commit", lambda *index: (time.sleep(0.1 * store.pending), commit(*index))[1])

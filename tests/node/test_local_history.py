@@ -209,6 +209,7 @@ def test_purging_deleted_values(tmp_path):
 def test_it_gives_way_on_a_full_disk(tmp_path, caplog, monkeypatch):
     """When the disk fills up, the node deletes its history and snapshots before it refuses a value. The history begins
     again when there is room."""
+    # Scale the limits to a small disk, and turn regular snapshots off.
     monkeypatch.setattr(local_history, "MARGIN", 12 << 20)
     monkeypatch.setattr(local_history, "LIMIT", 8 << 20)
     monkeypatch.setattr("replidict.node.backups.POLL_INTERVAL", 0.05)
@@ -218,11 +219,15 @@ def test_it_gives_way_on_a_full_disk(tmp_path, caplog, monkeypatch):
         (tmp_path / "small" / "filler").write_bytes(bytes(48 << 20))
         write_up_to(d, 60, bytes(100_000))
         wait_until(lambda: bool(history_bytes_in(path) and list(path.glob("snapshots/*.db"))), "there is a history")
+
+        # Fill the disk.
         with pytest.raises(DiskFull):
             for number in range(1000):
                 d[number] = bytes(200_000)
         assert number > 100 and not history_bytes_in(path) and not list(path.glob("snapshots/*.db"))
         assert any(each.levelno == logging.WARNING and "history" in each.getMessage() for each in caplog.records)
+
+        # Make room again.
         (tmp_path / "small" / "filler").write_bytes(b"")
         d.clear()
 
@@ -290,16 +295,21 @@ def test_a_short_history_stands_in_for_the_snapshot_of_a_large_dict(tmp_path, mo
         history = runner_of(d).parts.history
         d["large"] = bytes(2_000_000)
         write_up_to(d, 30)
+
+        # The first snapshot is taken, and the second is postponed.
         automatic._take_or_put_off()
         (first,) = automatic.files
         d["n"] = 31
         automatic._take_or_put_off()
         assert automatic.files == [first]
         wait_until(lambda: history._written_index > first.index, "a segment has the latest write")
+
+        # The latest write can be read from a copy of the directory whose database is destroyed.
         shutil.copytree(path, tmp_path / "left", ignore=shutil.ignore_patterns(f"{FILE_NAME}*"))
         (tmp_path / "left" / FILE_NAME).write_bytes(b"destroyed" * 1000)
         assert Archive(tmp_path / "left").at(d.revision)["n"] == 31
 
+        # After each of these events, the second regular snapshot is taken.
         match then:
             case "many writes":
                 before = history_bytes_in(path)
@@ -323,9 +333,13 @@ def test_what_stands_in_for_a_snapshot_outlasts_a_large_mistake(tmp_path, monkey
     monkeypatch.setattr(backups, "LARGE_BYTES", 500_000)
     monkeypatch.setattr(local_history, "LIMIT", 400_000)
     options = replace(QUICK, snapshot_retain=2)
+
+    # First run: the dict becomes large.
     with ReplicatedDict(tmp_path, options=options) as d:
         d.update(n=1, large=bytes(600_000))
         wait_until(lambda: d.increment("n") and history_bytes_in(tmp_path) > 0, "a segment is written")
+
+    # Second run: take a snapshot, write up to the state `good`, and have the next snapshot postponed.
     with ReplicatedDict(tmp_path, options=options) as d:
         automatic = runner_of(d).parts.automatic
         automatic.stop()
@@ -333,6 +347,8 @@ def test_what_stands_in_for_a_snapshot_outlasts_a_large_mistake(tmp_path, monkey
         write_up_to(d, good := d["n"] + 5)
         automatic._take_or_put_off()
         assert automatic.files[-1].revision < good
+
+    # Third run: many large writes are the mistake. A node that is short of disk space calls `give_way`.
     with ReplicatedDict(tmp_path, options=options) as d:
         automatic = runner_of(d).parts.automatic
         history = runner_of(d).parts.history

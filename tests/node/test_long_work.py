@@ -44,6 +44,8 @@ def test_no_long_loop_is_silent(d, monkeypatch, prepare, act):
     """While a node applies an entry that affects thousands of keys or leases, it keeps calling `keep_alive`. The test
     counts the lines that run between two such calls: a few per element are fine, but the real work takes dozens."""
     node = copy_of(d)
+
+    # Each element counts the lines that have run since a step began or `keep_alive` was called.
     silences = [0]
     prepare(d)
     node.call_and_wait(lambda: (node.store.flush(), node.machine.digest()))
@@ -56,6 +58,7 @@ def test_no_long_loop_is_silent(d, monkeypatch, prepare, act):
         silences.append(0)
         step(self)
 
+    # Use small batches, and trace the lines that the node's thread runs.
     monkeypatch.setattr(long_work, "BATCH_SIZE", 20)
     monkeypatch.setattr(node.machine.coordination, "limit", 20)
     monkeypatch.setattr(RaftNode, "step", step)
@@ -79,7 +82,9 @@ def test_a_backup_writes_buffered_values_in_pieces(d, monkeypatch, tmp_path, cou
     for batch in range(40):
         d.update({(batch, number): bytes(10_000) for number in range(20)})
         d.update(dict.fromkeys(range(counters), batch))
-    behind = [node.store.table.bytes_behind]
-    monkeypatch.setattr(node.engine, "keep_alive", lambda: behind.append(node.store.table.bytes_behind))
+
+    # Record how many bytes are still buffered at the start, and at each call of `keep_alive`.
+    buffered = [node.store.table.bytes_behind]
+    monkeypatch.setattr(node.engine, "keep_alive", lambda: buffered.append(node.store.table.bytes_behind))
     d.backup(tmp_path / "backup")
-    assert max(before - after for before, after in pairwise([*behind, 0])) <= most_mib * 2**20 < behind[0]
+    assert max(before - after for before, after in pairwise([*buffered, 0])) <= most_mib * 2**20 < buffered[0]

@@ -35,6 +35,8 @@ def test_shrinking_before_the_shortage_counts():
     """If the dict was cleared before memory got short, the guard refuses nothing while it grows again, because new
     values fit into the memory of the old ones."""
     guard = MemoryGuard("this node", 320 * MiB, lambda: left * MiB)
+
+    # Each step has the MiB of memory left, and the dict's size in MiB.
     for minute, (left, size) in enumerate([(46, 100), (46, 0), (39, 15), (36, 90)]):
         guard.step(60 * minute, size * MiB)
         assert guard.refusal is None, (left, size)

@@ -32,6 +32,8 @@ def test_a_full_disk_still_allows_reads_and_deletes(tmp_path: Path, count: int) 
         start_all(nodes)
         stored: dict[str, str] = {}
         number = 0
+
+        # Twice: write values of 1 MB until the disk is full, kill and restart all nodes, and delete half of the keys.
         for _ in range(2):
             before = number
             while (answer := nodes[number % count].call("set", f"k{number}", f"{number:09} " * 100_000)).ok:

@@ -35,6 +35,8 @@ def test_a_full_dict_refuses_only_to_grow(tmp_path: Path, kind: str) -> None:
         assert isinstance(refused.value, NotCommitted)
         with d.lock("lock"):
             d.set("a", b"y" * 4000, ttl=1000)
+
+        # A job that fails stays in the queue, so there is still no room. Once it is finished, there is.
         with pytest.raises(DictFull), jobs.get(timeout=60):
             d["b"] = b"x" * 1000
         with jobs.get(timeout=60):
@@ -72,6 +74,7 @@ def test_the_log_warns_once_at_80_percent(tmp_path: Path, caplog: pytest.LogCapt
     clearly smaller."""
     with Dict(tmp_path, options=SMALL) as d:
         for percent in (79, 81, 79, 82, 60, 83):
+            # The limit is 10,000 bytes, and the entry's overhead about 260.
             d["a"] = b"x" * (percent * 100 - 260)
             for _ in range(2):  # each call is followed by a full step
                 node_of(d).call(lambda: None).wait(60)
@@ -86,6 +89,7 @@ def test_the_smallest_member_sets_the_limit(tmp_path: Path, monkeypatch: pytest.
     addresses = free_addresses(3)
 
     def start(number: int, memory: int, most: int | None = None) -> Dict:
+        """Open a member with `memory` MiB of memory, and `most` as its `max_dict_bytes`."""
         monkeypatch.setattr(node_runner, "memory_limit", lambda: memory * MiB)
         options = replace(QUICK, max_dict_bytes=most)
         return stack.enter_context(open_member(tmp_path, addresses, number, options=options))
@@ -103,15 +107,21 @@ def test_the_smallest_member_sets_the_limit(tmp_path: Path, monkeypatch: pytest.
         second = start(1, 4000, 10**9)
         small = start(2, 500)
         wait_for_limit(default_limit(500))
+
+        # The smallest member restarts with more memory.
         small.close()
         small = start(2, 900)
         wait_for_limit(default_limit(900))
+
+        # Its limit still applies while it is down, even after another member has restarted.
         small.close()
         second.close()
         second = start(1, 4000, 10**9)
         second["after an election"] = 1
         first["after an election"] = 1
         wait_for_limit(default_limit(900))
+
+        # Once it is removed, the second member's option is the smallest limit.
         first.remove_peer(addresses[2])
         wait_for_limit(10**9)
 
@@ -132,12 +142,15 @@ def test_the_history_gives_way_only_to_a_large_dict(
 ) -> None:
     """With little memory, the in-memory history for watches shrinks only if the dict is large, and never if the program
     has set `history_bytes`."""
+    # Sizes are in units of 64 KiB. The memory is 128 units, the dict has `filling`, and `history_bytes` is `chosen`.
     unit = MiB // 16
     monkeypatch.setattr(node_runner, "memory_limit", lambda: 128 * unit)
     options = replace(QUICK, max_dict_bytes=10**9, history_bytes=chosen * unit if chosen else Options.history_bytes)
     with Dict(tmp_path, options=options) as d:
         before = d.set("filling", bytes(filling * unit))
         node_of(d).call(lambda: None).wait(60)  # a full step follows
+
+        # These writes push the first one out of the history only if that has shrunk.
         for number in range(14):
             d["a"] = bytes([number]) * unit
         d.barrier()

@@ -82,6 +82,8 @@ def test_get_is_woken_by_each_state(app, monkeypatch, watches_max):
     """`GroupResult.get` sees each new state of its tasks without polling, whether it has one watch per task or one for
     all."""
     monkeypatch.setattr(waiting, "WATCHES_MAX", watches_max)
+
+    # Each state that `get` sees triggers the next of these, from the end: the task, its result and its state.
     later = [("a", 3, "SUCCESS"), ("b", 2, "SUCCESS"), ("a", 1, "PROGRESS")]
     seen = []
 
@@ -108,9 +110,12 @@ def test_get_keeps_its_timeout(node, app):
 def test_waiting_is_not_for_errors_that_stay(url, tmp_path):
     """The backend raises `ConnectionError` at once for errors that waiting can't fix: a wrong secret, or a closed
     dict."""
+    # Overwrite the secret file that the URL names.
     (tmp_path / "secret").write_text("another secret of a sufficient length")
     with pytest.raises(ConnectionError, match="secret"):
         app_for(url).AsyncResult("task").get(TIMEOUT)
+
+    # Close the dict that the backend is going to use.
     cluster_of(embedded := f"replidict://{tmp_path}/own?share=false", {}).open().close()
     with pytest.raises(ConnectionError, match="closed"):
         app_for(embedded).backend.mark_as_done("task", 1)
@@ -193,12 +198,16 @@ def test_a_backlog_leaves_room_to_finish_tasks(node, token_url):
 
     app.backend.set_chord_size("chord", 1)
     flood()
+
+    # The dict is full for senders, but a running task can still send a chord's callback, a retry and a result.
     with running(app.tasks["total"]):
         finish_part(app, 0, large)
         assert take_sent_arguments(app) == [[large]]
         flood()
         app.send_task("total", [large], retries=1)
         app.backend.mark_as_done("task", large)
+
+    # Once the backlog is gone, programs can send again.
     node.queue("celery/queues/backlog/").destroy()
     app.send_task("total", [1])
     assert take_sent_arguments(app) == [large, 1]
@@ -291,6 +300,7 @@ def test_a_slow_chord_keeps_its_first_parts(node, app):
     app.backend.set_chord_size("chord", 3)
     finish_part(app, 0)
     for key, _ in node.scan("celery/chords/"):
+        # Shorten the ttls from about a day (86,400 seconds) to 1000 seconds.
         node.expire(key, 1000)
     finish_part(app, 1)
     assert all(each.ttl > 86_400 for _, each in node.scan("celery/chords/", versioned=True))

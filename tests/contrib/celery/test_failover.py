@@ -74,16 +74,22 @@ def test_workers_carry_on_after_an_outage(nodes, tmp_path):
     with shop_on(nodes, tmp_path, "" if OUTAGE else "&timeout=60") as shop:
         for pool in pools:
             shop.worker(pool, f"--pool={pool}", f"-Qcelery,{pool}", "--without-mingle")
+
+        # Each worker holds a task that is due only after the outage.
         later = [shop.note.apply_async([pool], queue=pool, countdown=OUTAGE + 35) for pool in pools]
         wait_until(lambda: all(shop.ask(pool, "scheduled") for pool in pools), "the workers hold the tasks")
         result = start_chord(shop, 20)
         wait_until(lambda: len(shop.runs) >= 2, "the chord is under way")
+
+        # Kill the majority until both workers have lost their leases.
         for node in nodes[:2]:
             node.kill()
         shop.open("gate")
         time.sleep(OUTAGE)
         logs = [tmp_path / f"{pool}.log" for pool in pools]
         wait_until(lambda: all("has lapsed" in log.read_text() for log in logs), "the leases have ended")
+
+        # End the outage.
         start_all(nodes)
         due_in_outage = set(pools) & set(shop.runs)  # only on a machine that has stalled
         assert result.get(TIMEOUT) == sum(range(20))

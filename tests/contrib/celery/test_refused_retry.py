@@ -36,8 +36,11 @@ def test_a_refused_retry_fails_the_task(node, url, tmp_path, monkeypatch, versio
                 if handling != "return":
                     raise Reject(error, requeue=handling == "requeue") from None
 
+        # Run the task in this process, through the tracer that a worker would use.
         errback = shop.app.tasks["total"].si(0)
         request = {"id": "refused", "delivery_info": {}, "errbacks": [errback], "ignore_result": task.ignore_result}
         build_tracer(task.name, task, app=shop.app)("refused", [""], {}, request)
         assert shop.app.AsyncResult("refused").state == state
+
+        # The errback is the only message that may have been queued.
         assert len(node.sub("celery/queues/")) == (state == "FAILURE")

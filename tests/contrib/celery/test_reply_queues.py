@@ -71,6 +71,8 @@ def test_a_sender_with_a_wrong_clock_costs_no_results(app, monkeypatch, wrong_by
     def shift_clock(off):
         monkeypatch.setattr(reply_queues, "time", SimpleNamespace(time=lambda: time.time() + off))
 
+    # A clock in 1970 belongs to the caller that awaits the result. A clock that is ahead belongs to later callers, who
+    # remove expired queues when they declare their own.
     shift_clock(min(wrong_by, 0))
     result = send_and_finish(app, 1)
     shift_clock(max(wrong_by, 0))
@@ -84,6 +86,7 @@ def test_a_sender_with_a_wrong_clock_costs_no_results(app, monkeypatch, wrong_by
 def test_a_similar_queue_of_the_program_never_expires(node, app, is_bound):
     """A program's own queue is not registered for expiry just because it looks like a reply queue, with a UUID as its
     name. Its tasks must not be deleted."""
+    # The queue has a reply queue's name but its own exchange, or no exchange but an ordinary UUID as its name.
     name, exchange = (reply_name(), Exchange("own")) if is_bound else (str(uuid.uuid4()), None)
     with app.connection() as connection:
         Queue(name, exchange, auto_delete=True, expires=60)(connection).declare()
@@ -109,6 +112,8 @@ def test_old_reply_queues_make_room_for_new_ones(node, token_url, monkeypatch, c
     for app in apps[1:]:
         assert send_and_finish(app, 1).get(TIMEOUT) == 1
     assert unread.get(TIMEOUT) == "late" and "were dropped" not in caplog.text
+
+    # The second caller's queue was evicted. It is declared again when the caller waits for its next result.
     assert f"celery/queues/{apps[1].thread_oid}/" not in node.queues()
     waiting = apps[1].send_task("total")
     request = Context(reply_to=apps[1].thread_oid)
@@ -131,6 +136,7 @@ def test_unread_results_make_room_too(token_url, monkeypatch, caplog):
 
 def test_too_many_queues_are_no_outage(token_url, monkeypatch):
     """If there is no reply queue to evict, even a call that waits out outages raises the refusal."""
+    # The token may have no queue at all. Calls from within a task are the ones that wait out outages.
     monkeypatch.setattr(guard, "SERIES_MAX", 0)
     monkeypatch.setattr("replidict.contrib.celery.site.is_in_task", lambda: True)
     monkeypatch.setattr("replidict.contrib.celery.site.OUTAGE_MAX", 5)

@@ -107,6 +107,7 @@ def test_queues_share_one_limit_and_take_turns(node, connection):
 def test_priorities_hold_across_queues(url, strategy, priorities, order):
     """As with Redis, the priority of a message counts first, and then `queue_order_strategy`."""
     with Connection(url, transport_options={"queue_order_strategy": strategy}) as connection:
+        # Each queue gets three messages that consist of its name. Priority 0 is the most urgent.
         for queue, priority in zip("abc", priorities, strict=True):
             send(connection, queue, *queue * 3, priority=priority)
         receiver = Receiver(connection, "b", "idle", "c", "a", prefetch_count=1)
@@ -134,18 +135,26 @@ def test_an_emptied_queue_outranks_no_other(node, connection):
     receiver = Receiver(connection, "urgent", "bulk", prefetch_count=8)
     first = receiver.next()
     channel = connection.default_channel
+
+    # The worker waits for a job in each of its two queues. Then a rival waits behind it in the urgent one.
     receiver.run_until(lambda: waiting_requests(node) == 2)
     with connection.clone() as other:
         rival = Receiver(other, "urgent")
         rival.run_until(lambda: waiting_requests(node) == 3)
+
+        # The worker prefetches the second urgent message.
         send(connection, "urgent", 2)
         wait_until(
             lambda: channel.step() and waiting_requests(node) == 3, "it has that message, and waits behind its rival"
         )
         connection.transport.cluster.open().barrier()
+
+        # With a lower limit, the worker has no room for that message, and gives it back.
         receiver.consumer.qos(prefetch_count=1)
         channel._prefetcher._send_soon()
         assert rival.next().payload == 2
+
+        # The worker has room again, and the urgent queue is empty.
         first.ack()
         send(connection, "bulk", 3, priority=9)
         receiver.run_until(lambda: receiver.messages[-1].payload == 3)
@@ -155,6 +164,7 @@ def test_an_emptied_queue_outranks_no_other(node, connection):
 def test_an_acknowledgement_is_sent_at_once(node, connection, monkeypatch, is_repeated):
     """An acknowledgement is sent at once, because the task may be about to crash its worker. For a redelivered message,
     that holds even among quick tasks, whose acknowledgements are otherwise batched."""
+    # Turn off the periodic sending of batches. With `QUICK_SECONDS` infinite, every task counts as quick.
     monkeypatch.setattr(prefetch.Prefetcher, "_send_regularly", lambda _: None)
     monkeypatch.setattr(prefetch, "QUICK_SECONDS", inf if is_repeated else 0.1)
     send(connection, "a", 1)
@@ -277,20 +287,25 @@ def test_a_late_acknowledgement_still_ends_its_task(node, token_url, connection,
     """An acknowledgement that comes after the worker's lease has ended still removes the task, or a task that blocks
     its worker would run forever. But the task runs again if Celery has cancelled it, or if an outage may have lost its
     result."""
+    # The lease's end is blamed on a pause of the worker, except in the case of an outage.
     monkeypatch.setattr(leases, "blame_pause", lambda *_: None if loss == "outage" else "of a pause")
     app = app_for(token_url, worker_cancel_long_running_tasks_on_connection_loss=loss == "cancelled")
     consumer = Mock(app=app, connection=connection)
     ConsumerStep(consumer).start(consumer)
     send(connection, "a", 1, 2)
     done, _ = (connection.default_channel.basic_get("a") for _ in range(2))
+
+    # The worker holds messages 1 and 2. It acknowledges message 1 too late.
     copy = copy_of(d := connection.transport.cluster.open())
     if loss == "unnoticed":
+        # The lease ends in the cluster just before the acknowledgement arrives, and the worker learns of it later.
         end = EndLeases([*copy.leases._held])
         flush = done.channel._prefetcher._send
         copy.call(
             lambda: (copy.leases.submit_until_applied(end), done.ack(), flush(), copy.leases.elapse(600))
         ).result()
     else:
+        # The worker's own clock ends the lease. Celery may then close the connection, before the task finishes.
         copy.call(lambda: (copy.leases.elapse(600), copy.leases.end_overdue())).result()
         if loss != "noticed":
             connection.collect()
@@ -308,9 +323,11 @@ def test_another_adapter_does_not_take_the_jobs_away(node, url, monkeypatch):
         send(connection, "a", 1)
         message = Receiver(connection, "a").next()
         old = connection.transport.cluster.open()
+
+        # This cache needs a copy, so the shared dict is replaced. Wait until the old one's grace period is over.
         ReplidictCache(url.replace("ttl=600", "copy=true")).set("key", 1)
-        first = set(opened._replaced)
-        wait_until(lambda: not first & set(opened._replaced), "the old dict's time is over")
+        replaced = set(opened._replaced)
+        wait_until(lambda: not replaced & set(opened._replaced), "the old dict's time is over")
         assert connection.transport.cluster.open() is not old
         message.ack()
     assert not any(counts(node, "a"))
@@ -337,12 +354,19 @@ def test_tasks_with_an_eta_do_not_use_up_a_token(node, connection, monkeypatch, 
     eta = datetime.now(UTC).replace(tzinfo=zone) + timedelta(hours=1)
     send(connection, "a", *range(5), headers={"eta": eta.isoformat()})
     send(connection, "a", "now")
+
+    # `HELD_MAX` allows two tasks per worker. `HELD_BY_ALL_MAX` allows none here, because another connection takes two
+    # messages first.
     held = [0, 1] if limit == "HELD_MAX" else []
     with connection.clone() as other:
         assert all(other.default_channel.basic_get("other") for _ in range(2))
         receiver = Receiver(connection, "a")
+
+        # Collect the messages that arrive before the one without an ETA.
         assert list(iter(lambda: receiver.next().payload, "now")) == held
     wait_until(lambda: counts(node, "a").delayed == 5 - len(held), "the others are delayed")
+
+    # The delayed tasks are not counted, and survive both purging and deleting the queue if it is empty.
     channel = connection.default_channel
     assert channel.queue_declare("a").message_count == channel.queue_purge("a") == 0
     channel.queue_delete("a", if_empty=True)
@@ -396,6 +420,7 @@ def test_a_failure_in_one_queue_does_not_double_a_message_in_another(node, conne
     queues = [Queue(name, Exchange("orders", "topic"), "#") for name in "ab"]
 
     def put(*args, **kwargs):
+        """The first `put` succeeds, and all later ones fail."""
         monkeypatch.undo()
         JobQueue.put(*args, **kwargs)
         monkeypatch.setattr(JobQueue, "put", Mock(side_effect=NotCommitted("no majority")))
@@ -416,6 +441,7 @@ def test_control_calls_end_in_an_outage(url, monkeypatch, command):
     control.revoke("task")
 
     def time_out(self, *_, **__):
+        """Each call times out at once, and advances a fake clock by its timeout. The URL's timeout is 60 seconds."""
         waits.append(self._core.timeout)
         assert sum(waits) <= 2 * 60
         raise NotCommitted("no majority")
@@ -431,6 +457,8 @@ def test_a_worker_gets_a_connection_error_for_its_greeting(connection, monkeypat
     """If a starting worker can't send its greeting, it gets a `ConnectionError`, because any other error would end it.
     A task that runs in the worker's loop gets an `OperationalError`, so that it doesn't retry forever."""
     monkeypatch.setattr("replidict.contrib.celery.channel.is_in_task", lambda: in_task)
+
+    # A fake consumer whose `start` broadcasts a greeting. `ConsumerStep` wraps that method.
     consumer = Mock(start=partial(send, connection, "", "hello", exchange="celery.pidbox"))
     ConsumerStep(consumer)
     connection.connect()
@@ -447,6 +475,7 @@ def test_all_attempts_to_send_share_the_time_of_two(url, monkeypatch, backend):
     app.send_task("note")
 
     def time_out(self, *_, **__):
+        """Each call times out at once, and advances a fake clock by its timeout. The URL's timeout is 60 seconds."""
         waits.append(self._core.timeout)
         assert sum(waits) <= 2 * 60
         raise NotCommitted("no majority")
@@ -471,10 +500,13 @@ def test_only_one_sender_waits_for_a_known_outage_to_end(node, url, monkeypatch,
     barrier = ReplicatedDict.barrier
 
     def time_out(*_, **__):
+        """Fail as if a minute had been spent waiting."""
         clock.monotonic.return_value += 60
         raise error("no majority")
 
     def after_outage(function):
+        """Wrap a function so that it blocks until the outage ends. Only one caller may block at a time."""
+
         def call(*args, **kwargs):
             assert has_ended.is_set() or not is_waiting.is_set(), "a second sender waits"
             is_waiting.set()
@@ -483,11 +515,14 @@ def test_only_one_sender_waits_for_a_known_outage_to_end(node, url, monkeypatch,
 
         return call
 
+    # A first task times out, which makes the outage known.
     clock.monotonic.return_value = 0
     monkeypatch.setattr(site, "time", clock)
     monkeypatch.setattr(JobQueue, "put", time_out)
     with pytest.raises(OperationalError):
         app.send_task("note")
+
+    # The next sender waits, and one more fails at once.
     monkeypatch.setattr(JobQueue, "put", after_outage(put))
     monkeypatch.setattr(ReplicatedDict, "barrier", after_outage(barrier))
     with ThreadPoolExecutor() as pool:

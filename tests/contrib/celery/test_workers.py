@@ -65,12 +65,14 @@ def test_workers_of_two_releases_work_together(token_url, tmp_path):
             shop.worker(name, "-c1", f"-Qcelery,{name}", "--without-mingle", path=path)
         assert shop.app.send_task("package", queue="old").get(TIMEOUT) == str(old / "replidict")
 
+        # Both workers run parts of one chord. Each part blocks until the gate is opened.
         shared = chord([note.si(number, "gate") for number in range(10)], total.s()).delay()
         wait_until(lambda: len(shop.runs) == 2, "each worker has a part")
         shop.open("gate")
         assert shared.get(TIMEOUT) == 45
         assert shop.runs == dict.fromkeys("0123456789", 1)
 
+        # One release finishes a chord's first part and runs its callback. The other finishes the last part.
         for first, last in (("old", "new"), ("new", "old")):
             parts = [total.si(1).set(queue=first), note.si(2, f"gate-{last}").set(queue=last)]
             result = chord(parts, total.s().set(queue=first)).delay()
@@ -171,6 +173,7 @@ def test_flower_lists_tasks(node, token_url, tmp_path, monkeypatch):
 def test_a_worker_starts_on_a_full_dict(node, url, tmp_path):
     """A worker starts even if the dict is completely full, and drains the backlog that has filled it."""
     with shop_at(tmp_path, url, task_ignore_result=True) as shop:
+        # Fill the dict with large tasks, and then the remaining room with tiny keys.
         for write in (lambda _: shop.total.delay("x" * 50_000), lambda key: node.set(key, "")):
             with pytest.raises(DictFull):
                 for number in range(10_000):

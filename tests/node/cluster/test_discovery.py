@@ -82,6 +82,7 @@ def assert_one_cluster(nodes):
 
 
 def test_nodes_with_the_same_arguments_form_one_cluster(start):
+    """Five nodes with the same `discover=` list form one cluster, with three voters and the highest feature level."""
     addresses = free_addresses(5)
     nodes = [start(address, addresses) for address in addresses]
     assert_one_cluster(nodes)
@@ -92,6 +93,7 @@ def test_nodes_with_the_same_arguments_form_one_cluster(start):
 
 
 def test_a_cluster_that_is_founded_again_has_another_id(start):
+    """A cluster that is created again at the same address, with an empty directory, gets another id."""
     [address] = free_addresses(1)
     ids = set()
     for name in "ab":
@@ -124,6 +126,8 @@ def test_a_waiting_node_says_for_whom_and_acts_like_one_without_a_leader(start, 
 
 
 def test_leases_changes_of_the_members_and_backups_say_for_whom_the_node_waits(start, tmp_path):
+    """While a node waits for an absent peer, `lease`, `add_peer` and `backup` fail with an error that names that peer.
+    No backup file is left."""
     own, absent = free_addresses(2)
     assert_waits_for(d := start(own, absent, timeout=0.5), absent)
     for call in (partial(d.lease, 5), partial(d.add_peer, absent), partial(d.backup, tmp_path / "backup")):
@@ -133,6 +137,8 @@ def test_leases_changes_of_the_members_and_backups_say_for_whom_the_node_waits(s
 
 
 def test_a_node_with_another_secret_has_not_answered(start):
+    """A node doesn't create a cluster while a listed node has another secret. It waits, and says that the secrets
+    differ."""
     addresses = free_addresses(2)
     first, second = addresses
     start(second, addresses, secret="another secret", voter_count=1)
@@ -191,6 +197,7 @@ def test_a_function_is_called_in_the_program_until_it_answers(start, share):
 
 
 def test_a_function_that_hangs_is_reported_and_does_not_block_close(start, monkeypatch):
+    """If a `discover=` function hangs, the node says so in its status, and `close` doesn't wait for the function."""
     monkeypatch.setattr(discover_source, "LOOKUP_TIMEOUT", 0.05)
     released = threading.Event()
     calls = count()
@@ -211,6 +218,7 @@ def test_a_function_that_hangs_is_called_again(start, monkeypatch, share):
     released = threading.Event()
     calls = count()
     try:
+        # `next(calls)` is 0 only for the first call, which therefore blocks.
         assert_one_cluster(
             [start(own, lambda: [own] if next(calls) or released.wait() else [], share=share, voter_count=1)]
         )
@@ -232,6 +240,8 @@ def test_a_bad_entry_prevents_founding_but_not_joining(start, share):
 
 @pytest.mark.skipif(sys.platform == "win32", reason="there is no node process")
 def test_a_program_that_attached_before_the_founding_survives_its_node_process(start):
+    """A program that attached to its node before the cluster was created keeps working, and keeps its data, when the
+    node process is killed later."""
     addresses = free_addresses(2)
     first, second = addresses
     d = start(first, lambda: addresses, share=True, voter_count=2)
@@ -243,6 +253,8 @@ def test_a_program_that_attached_before_the_founding_survives_its_node_process(s
 
 
 def test_a_waiting_node_keeps_its_id_and_needs_discover_to_be_opened(start, tmp_path):
+    """The directory of a node that is still waiting for a cluster can only be opened with `discover=`, and then has the
+    same node id."""
     addresses = free_addresses(2)
     first, second = addresses
     with start(first, addresses, "node") as d:
@@ -266,6 +278,8 @@ def test_a_waiting_node_whose_files_were_deleted_promises_nothing(start, tmp_pat
 
 
 def test_a_member_opens_although_its_join_names_a_node_without_a_cluster(start, tmp_path):
+    """A node that already has a cluster opens normally, even if its `join=` names a node that is still waiting for
+    one."""
     own, other, absent = free_addresses(3)
     start(other, absent)
     for arguments in ({}, {"join": other}):
@@ -298,6 +312,7 @@ def test_two_clusters_that_meet_keep_their_data_and_get_no_new_node(start, caplo
         errors = [each.getMessage() for each in caplog.records if each.levelno == logging.ERROR]
         return {text.partition(": ")[0] for text in errors if "finds different clusters" in text}
 
+    # A third node finds both clusters.
     assert_waits_for(new := start(third, listed, voter_count=1), first, second, "joins neither")
     wait_until(lambda: nodes_that_logged_the_conflict() == {first, second, third}, "all log an error")
     assert [(d["key"], len(d.members())) for d in nodes] == [(0, 1), (1, 1)]
@@ -305,12 +320,16 @@ def test_two_clusters_that_meet_keep_their_data_and_get_no_new_node(start, caplo
     wait_until(lambda: [d.status().other_cluster for d in (*nodes, new)] == expected, "all report the other cluster")
     assert f"a second cluster was found at {second}" in run("members", "--node", first).stdout
     assert {each.name: each for each in Collector(nodes[1]).collect()}["replidict_other_cluster"].samples[0].value == 1
+
+    # With one cluster stopped, the new node joins the other.
     nodes[1].close()  # as the error advises; its address stays in the list
     assert_one_cluster([nodes[0], new])
     wait_until(lambda: nodes[0].status().other_cluster == new.status().other_cluster == (), "nobody reports it")
 
 
 def test_an_old_node_that_returns_after_a_recovery_is_not_taken_for_a_second_cluster(start, tmp_path, caplog):
+    """If an old member returns after its peer was recovered, it stops. The log explains the recovery, and doesn't ask
+    the operator to choose between two clusters."""
     addresses = sorted(free_addresses(2))  # the greater address calls first
     survivor, old = addresses
     with start(survivor, addresses, "survivor", voter_count=2) as d, start(old, addresses, voter_count=2) as other:
@@ -324,6 +343,8 @@ def test_an_old_node_that_returns_after_a_recovery_is_not_taken_for_a_second_clu
 
 
 def test_a_node_that_an_operator_removed_stays_out_until_it_is_emptied(start):
+    """A node that was removed with `remove_peer` doesn't rejoin through `discover=`, unless it has an empty
+    directory."""
     addresses = free_addresses(2)
     first, second = addresses
     d = start(first, first, voter_count=1, options=STEADY)
@@ -354,6 +375,8 @@ def test_a_member_that_knows_none_of_the_current_members_finds_them(start, tmp_p
 
 @pytest.mark.slow
 def test_a_node_joins_a_cluster_of_the_previous_release(start, tmp_path):
+    """A node with `discover=` joins a cluster of the oldest supported release, gets its data, and leaves its feature
+    level as it is."""
     addresses = free_addresses(2)
     old, new = addresses
     if credentials():
@@ -370,6 +393,7 @@ def test_a_node_joins_a_cluster_of_the_previous_release(start, tmp_path):
 
 
 def test_asyncio_and_uris_take_the_same_arguments(tmp_path):
+    """`discover=` and `voter_count=` can be parsed from the text of a URL, and `replidict.aio.open` accepts them."""
     [address] = free_addresses(1)
     arguments = {name: argument_of(name, text) for name, text in [("discover", f"{address},"), ("voter_count", "1")]}
 

@@ -161,6 +161,8 @@ def test_the_lost_majority_of_a_recovered_cluster_stops_at_any_address(machines)
     machines.nodes[0]["key"] = "value"
     for d in machines.nodes.values():
         d.close()
+
+    # Recover node 0 alone. The other two then come back at new addresses, one after the other.
     assert run("recover", str(machines.root / "0"), "--yes").returncode == 0
     machines.listed = [a, *new]
     machines.open(0, a)["key"] = "recovered"
@@ -183,6 +185,7 @@ def test_a_node_stays_where_it_is_while_the_others_would_not_recognize_it(tmp_pa
 def test_a_node_that_joins_below_level_5_does_not_move(machines, monkeypatch):
     """A node of a cluster at feature level 4 can't move to a new address. A move would make its directory unreadable
     for release 0.4.0, to which the cluster may still be rolled back."""
+    # Keep the cluster at level 4, as if a program of release 0.4.0 were attached.
     monkeypatch.setattr(FeatureLevel, "_reasons_for_holds", lambda self, level: ["a member serves programs of 0.4.0"])
     monkeypatch.setattr(FeatureLevel, "_may_cut_off_programs", lambda self: True)
     first, old, new = free_addresses(3)

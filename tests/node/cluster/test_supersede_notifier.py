@@ -189,12 +189,18 @@ def test_another_cluster_at_an_old_address_is_left_alone(
     wait_until(
         lambda: bool(logged(caplog, logging.INFO, old.addresses[1], "now belongs to another cluster")), "it is known"
     )
+
+    # The other old member is still told to stop.
     back = old.open(2)
     wait_until_stopped(back)
     other["k"] = 2
     founder["k"] = 2
+
+    # The founder connects to the address again, but logs nothing more.
     wait_until(lambda: wire_of(other).clients._last_number > 2, "it is looked at again")
     assert len(logged(caplog, logging.INFO, old.addresses[1], "now belongs to another cluster")) == 1
+
+    # The old member gets its address back.
     other.close()
     late = old.open(1)
     wait_until_stopped(late)
@@ -219,6 +225,8 @@ def test_a_founder_that_was_recovered_and_moved_knows_them_all(tmp_path: Path, s
     old = OldCluster(tmp_path, stack)
     shutil.copytree(tmp_path / "n0", tmp_path / "copy")
     (elsewhere,) = free_addresses(1)
+
+    # Recover the first node twice, and start it at the new address. Its old copy takes its old place.
     old.recover()
     old.recover("--address", elsewhere)
     (tmp_path / "n0").rename(tmp_path / "moved")
@@ -248,8 +256,8 @@ def test_a_note_that_cannot_be_left(tmp_path: Path, old: OldCluster) -> None:
 
 
 def test_a_forked_child_calls_nobody(old: OldCluster) -> None:
-    """A forked child of the founder closes its copies of the connections to old members. The parent keeps using
-    them."""
+    """A recovered node keeps connections to the old members, to tell them to stop. A forked child closes its copies of
+    those connections, and the parent keeps its own."""
     living = [old.open(1), old.open(2)]
     leader_of(living)
     old.open(0)
@@ -276,6 +284,7 @@ def test_repeated_reports_are_logged_once(tmp_path: Path, caplog: pytest.LogCapt
         with Client(address, security=certificates.security("secret", address)) as client:
 
             def refused(why: str, host: str, node_id: str = "1" * 32) -> None:
+                """Report a recovery by the node at `host`, with a line break in its time, and expect this error."""
                 at = "2026-01-01\n00:00:00"
                 with pytest.raises((ReplidictError, ValueError), match=why):
                     client.request(

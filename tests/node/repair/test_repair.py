@@ -180,6 +180,8 @@ def test_a_damaged_journal_is_repaired(trio):
     """A member repairs itself if a record of its journal has a wrong checksum. The test kills the node, because only a
     killed node leaves a journal."""
     trio.first.update(dict.fromkeys(range(LARGE_KEYS), "old"))
+
+    # Before the kill, flush the table, and then change every 37th key. Such scattered changes go to the journal.
     trio.kill(
         "d.barrier(); node = d._core.copy; node.call_and_wait(node.store.flush)\n"
         f"d.update(dict.fromkeys(range(0, {LARGE_KEYS}, 37), 'new')); node.call_and_wait(node.store.write_changes)"
@@ -304,6 +306,8 @@ def test_what_a_node_refuses_by_itself(trio):
     reserve_of = disk_space.reserve_of
     with mock.patch.object(disk_space, "reserve_of", lambda path: (0, 0) if path == trio.path else reserve_of(path)):
         trio.refuses("no room for another copy.*Make room")
+
+    # Damage the identity file by changing a digit of the address in it.
     member = trio.path / MEMBER
     member.write_bytes(member.read_bytes().replace(b"127", b"128"))
     trio.refuses("identity is missing or damaged.*replace a member by hand")
@@ -315,6 +319,8 @@ def test_a_refusal_after_a_bad_row_changes_no_file(trio, killed):
     write-ahead log of a killed node is not copied into the damaged database."""
     if killed:
         trio.kill("d['later'] = 1")
+
+    # Change one byte of the stored `VALUE`, which contains the word "easy".
     file = trio.path / FILE_NAME
     file.write_bytes(file.read_bytes().replace(b"easy", b"Easy"))
     trio.refuses("checksum.*repair=False", options=Options(repair=False))

@@ -18,6 +18,7 @@ def test_ttls_are_encoded_in_steps(tmp_path, monkeypatch):
     encoded = Counter()
 
     def counting(record):
+        """Count the deadlines that are encoded in each step. At the first one, make the last key permanent."""
         encoded[len(steps)] += 1
         if encoded.total() == 1:
             node.submit("499", "permanent")

@@ -73,6 +73,8 @@ def test_a_client_asks(net: Net, caplog: pytest.LogCaptureFixture) -> None:
                 client.request(turn)
         net.run(lambda: len(asked) == 9)
         asked.sort(key=lambda each: each[1].id)  # a stable sort, so each client's requests stay in order
+
+        # Answer in reverse order. Each answer has two parts, and the first contains the client's number.
         for number, request in reversed(asked):
             assert answer(hosts[0], number, msg.KeysAnswer(request.id, [b"%d" % number]), last=False) == "sent"
             assert answer(hosts[0], number, msg.DoneAnswer(request.id)) == "sent"
@@ -80,6 +82,8 @@ def test_a_client_asks(net: Net, caplog: pytest.LogCaptureFixture) -> None:
         net.run(lambda: all(len(client.read()) == 6 for client in clients))
         for place, client in enumerate(clients):
             assert client.heard[::2] == [msg.KeysAnswer(turn, [b"%d" % asked[place][0]]) for turn in (3, 2, 1)]
+
+        # The engine has received no message, and only the event for its peer's connection.
         assert hosts[0].heard == [] and len(hosts[0].events) == 1
         assert_all_exchange_messages(net, hosts)
     net.run(lambda: len(hosts[0].wire.clients) == 0)
@@ -123,12 +127,18 @@ def test_a_client_that_asks_too_much_is_sent_away(net: Net, what: str) -> None:
         client = RawClient(net, stranger, hosts[0])
         if what == "too large":
             hosts[0].wire.clients.room = 100 * REQUESTS_MAX
+
+        # Send as many requests as a client may have open.
         for number in range(1, REQUESTS_MAX + 1):
             client.request(number, prefix="x" * (100 if what == "too large" else 0))
             net.round()
+
+        # Answer one request, so that the next one exceeds only the limit on bytes.
         if what == "too large":
             net.run(lambda: len(asked) == REQUESTS_MAX)
             answer(hosts[0], asked[0][0], msg.DoneAnswer(asked.pop(0)[1].id))
+
+        # The offending request repeats id 3, has id 0, or is one too many or too large.
         if what != "no handler":
             client.request({"twice": 3, "zero": 0}.get(what, REQUESTS_MAX + 1), prefix="x" * 101)
         net.run(lambda: client.read() and client.gone)
@@ -136,6 +146,8 @@ def test_a_client_that_asks_too_much_is_sent_away(net: Net, what: str) -> None:
         assert isinstance(message, msg.FailedAnswer) and (message.id, message.error) == (0, "ReplidictError")
         assert len(asked) == {"no handler": 0, "too large": REQUESTS_MAX - 1}.get(what, REQUESTS_MAX)
         assert hosts[0].wire.clients._bytes.total == 0 == len(hosts[0].wire.clients)
+
+        # The next client is served.
         hosts[0].wire.clients.serve_with(handler)
         RawClient(net, stranger, hosts[0]).request(1)
         seen = len(asked)
@@ -187,12 +199,16 @@ def test_a_client_that_never_reads(net: Net, caplog: pytest.LogCaptureFixture) -
         client.request(1)
         net.run(lambda: asked)
         connection = only_client_connection(hosts[0])
+
+        # Send parts of 1 MB until the connection's queue is full. The final answer is still accepted.
         piece = msg.ChunkAnswer(1, 1 << 40, bytes(1_000_000))
         while answer(hosts[0], asked[0][0], piece, last=False) == "sent":
             net.round()
             assert connection.queued < SEND_QUEUE_BYTES + 1_100_000
         assert answer(hosts[0], asked[0][0], piece, last=False) == "full"
         assert answer(hosts[0], asked[0][0], msg.DoneAnswer(1)) == "sent", "the end holds nobody up"
+
+        # The node disconnects the client within 11 seconds.
         net.run(lambda: len(hosts[0].wire.clients) == 0, seconds=11.0)
         assert answer(hosts[0], asked[0][0], msg.DoneAnswer(1)) == "gone"
         assert "does not read its answers" in caplog.text
@@ -245,6 +261,8 @@ def test_incomplete_requests_have_a_bound(net: Net, monkeypatch: pytest.MonkeyPa
         small, barely_begun, *incomplete = [RawClient(net, stranger, hosts[0]) for _ in range(5)]
         begun = LARGE_REQUEST[:100]
         push(net, hosts[0], barely_begun, begun)
+
+        # Three clients send all but the end of a large request. Each pushes out the one before it.
         for number, sender in enumerate(incomplete, 1):
             push(net, hosts[0], sender, LARGE_REQUEST[: LARGE - 1000])
             small.request(number)
@@ -255,6 +273,8 @@ def test_incomplete_requests_have_a_bound(net: Net, monkeypatch: pytest.MonkeyPa
                 isinstance(sender.heard[-1], msg.FailedAnswer)
                 and "requests of all clients together take too much memory" in sender.heard[-1].text
             )
+
+        # A complete large request pushes out the third, and is served.
         whole = RawClient(net, stranger, hosts[0])
         push(net, hosts[0], whole, LARGE_REQUEST)
         net.run(lambda: isinstance(asked[-1][1], msg.SetRequest))
@@ -285,12 +305,16 @@ def test_a_client_that_stops_half_way_is_dropped(net: Net, caplog: pytest.LogCap
         slow, stuck = (RawClient(net, stranger, hosts[0]) for _ in range(2))
         message = LARGE_REQUEST[:100] + b"x"
         stuck.write(message)
+
+        # The slow client sends ten bytes every 8 seconds, and stays. The stuck one is gone after 16 seconds.
         for place in range(10):
             slow.sock.send(message[10 * place :][:10])
             net.pass_time(8)
             assert len(hosts[0].wire.clients) == (2 if place == 0 else 1)
         assert "stopped in the middle of a request" in caplog.text
         net.run(lambda: stuck.read() or stuck.gone)
+
+        # The slow client has now stopped too, and is disconnected as well.
         net.run(lambda: len(hosts[0].wire.clients) == 0, seconds=4.0)
         assert asked == []
 
@@ -304,6 +328,8 @@ def test_answers_that_nobody_takes_have_a_bound(net: Net, monkeypatch: pytest.Mo
     hosts[0].wire.clients.room = room
     with Stranger(hosts[0]) as stranger:
         reader, *not_reading = [RawClient(net, stranger, hosts[0]) for _ in range(6)]
+
+        # Five clients ask for large answers and never read them.
         for turn in range(1, 5):  # several times, because the operating system buffers some of the data
             for client in not_reading:
                 try:
@@ -316,6 +342,8 @@ def test_answers_that_nobody_takes_have_a_bound(net: Net, monkeypatch: pytest.Mo
                 answer(hosts[0], number, msg.ValueAnswer(request.id, bytes(LARGE), 1))
                 assert bytes_buffered(hosts[0]) <= room
                 net.round()
+
+        # Some of them were disconnected. The client that reads still gets its answer.
         assert 1 <= len(hosts[0].wire.clients) < 6
         reader.request(1)
         net.run(lambda: asked)
@@ -337,11 +365,16 @@ def test_a_request_that_is_over(net: Net) -> None:
         client.request(2, timeout=60.0)
         client.request(3, timeout=0.0)
         net.run(lambda: len(asked) == 3)
+
+        # `net.run` returns the seconds that have passed. Only request 1 expires, because a timeout of 0 sets no
+        # deadline.
         assert 2.9 < net.run(lambda: over) < 3.6
         assert set(over) == {1}
         assert answer(hosts[0], asked[0][0], msg.DoneAnswer(1)) == "sent"
         over.clear()
         net.pass_time(2)
         assert over == []
+
+    # The client has disconnected, which ends its other two requests.
     net.run(lambda: len(hosts[0].wire.clients) == 0)
     assert sorted(over) == [2, 3]

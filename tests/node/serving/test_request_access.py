@@ -79,10 +79,16 @@ def test_a_watch_shows_only_what_may_be_read_and_ends_with_its_token(both, monke
     with client_with(node, token) as client, client_with(node, token) as idle:
         answers = client.stream(msg.WatchRequest, None, None, None)
         next(answers)
+
+        # Of a write to three keys, the watch gets only the readable one.
         node.update({"app/key": 1, "other/key": 2, 3: 4})
         assert [decode(event.key) for event in next(each for each in answers if each.events).events] == ["app/key"]
+
+        # Of a write to an unreadable key, it gets only the revision.
         revision = node.set("other/key", 5)
         assert next(answers) == msg.EventsAnswer(1, revision, True, [])
+
+        # After the revocation, it gets the error instead of the next write.
         node.revoke_token("app")
         node["app/key"] = "later"
         with pytest.raises(AccessDenied, match="'app' was revoked"):
@@ -118,12 +124,16 @@ def test_a_token_cannot_crowd_out_others(both, monkeypatch):
     with ExitStack() as stack:
         clients = []
         watches = []
+
+        # Open clients with a watch each, until a watch is refused. The token may have four.
         with pytest.raises(ReplidictError, match="no room for more clients with this token"):
             while len(clients) < 8:
                 clients.append(stack.enter_context(client_with(node, token)))
                 watches.append(clients[-1].stream(msg.WatchRequest, None, None, None))
                 next(watches[-1])
         assert len(clients) == 5
+
+        # Others can still connect and watch.
         operator = Client(address, security=security_for(address, None, SECRET, False))
         for client in map(stack.enter_context, (operator, client_with(node, other))):
             assert next(client.stream(msg.WatchRequest, None, None, None)).last
@@ -154,6 +164,8 @@ def test_a_node_hashes_no_large_value_of_a_token(both, monkeypatch):
     """The node never builds a large set that a token has sent, because numbers with the same hash would hold the GIL
     for minutes. Over HTTP, the set can still be read, as a list."""
     node, token = both
+
+    # All multiples of 2**61 - 1 have the same hash.
     numbers = {number * (2**61 - 1) for number in range(3000)}
     built = []
     build = decoding.build_container
@@ -161,10 +173,13 @@ def test_a_node_hashes_no_large_value_of_a_token(both, monkeypatch):
     shown = to_json(numbers)
     monkeypatch.setattr(decoding, "build_container", lambda code, parts: built.append(code) or build(code, parts))
     with client_with(node, token) as client, serving(node) as (port, _), EventSource(port) as watch:
+        # Store the set, and then use it as the stored value and as the amount of an increment.
         client.request(msg.SetRequest, KEY, data)
         for key, by in ((KEY, encode(1)), (encode_key("app/number"), data)):
             with pytest.raises(ReplidictError, match=r"not a number|list"):
                 client.request(msg.IncrementRequest, key, by, encode(0))
+
+        # Over HTTP, read it, try to increment it, and get it from a watch.
         assert request(port, "GET", "/kv/app/key") == (200, shown.encode())
         assert request(port, "POST", "/kv/app/key?increment=1")[0] == 409
         assert {*watch.message()["events"][0]["value"]} == numbers
@@ -229,6 +244,7 @@ def test_a_cluster_without_tokens_serves_values_as_it_always_has(tmp_path):
 def test_untrusted_values_have_the_same_json():
     """`decode_untrusted` returns values that have the same JSON as the originals. Dict keys that JSON can't represent,
     and malformed data, raise errors."""
+    # The padding makes each value too large for the ordinary decoder.
     padding = "x" * decoding.HASHED_MAX
     value = [padding, {"a": (1, {2, (3,)}), "\ud800": frozenset("ab")}, datetime.date(2030, 1, 2), 10**30, b"", None]
     assert to_json(decode_untrusted(encode(value))) == to_json(value)
@@ -237,6 +253,8 @@ def test_untrusted_values_have_the_same_json():
     for keys in ({1: 2}, {(1,): 2}, {1: padding}, {(1,): padding}):
         with pytest.raises(TypeError, match="keys that are not str"):
             to_json(decode_untrusted(encode([padding, keys])))
+
+    # A truncated value, and a MessagePack extension for a date or time that contains a dict.
     for data in (encode(value)[:-1], msgspec.msgpack.encode(msgspec.msgpack.Ext(9, encode({1: padding})))):
         with pytest.raises(EncodingError, match=r"truncated|a date or time has more than"):
             decode_untrusted(data)
@@ -247,6 +265,7 @@ def test_large_values_of_a_custom_codec_are_converted_one_at_a_time(tmp_path, mo
     while it does, so that only one is converted at a time."""
     locked = []
 
+    # This codec stores bytes in reverse order, and records whether the lock is held for each large value.
     class Codec:
         def encode(self, value):
             return self.decode(value)[::-1]
@@ -395,8 +414,13 @@ def test_any_bytes(both, caplog):
     chance = random.Random(0)
     before = protected_state(node)
     request = msgspec.msgpack.encode(msg.SetRequest(1, 60.0, KEY, encode("value")))
+
+    # Raise the length in the header of the MessagePack array. The extra field is nested a million deep, or claims to
+    # have four billion elements.
     with_extra_field = bytes([request[0] + 1]) + request[1:]
     bodies = [with_extra_field + b"\x91" * 1_000_000 + b"\0", with_extra_field + b"\xdd\xff\xff\xff\xff"]
+
+    # Add a request with invalid UTF-8, and the valid request with each of its bytes replaced in turn.
     bodies.append(msgspec.msgpack.encode(msg.DeletePrefixRequest(1, 60.0, "app/\x7f")).replace(b"\x7f", b"\xff"))
     bodies += [request[:at] + chance.randbytes(1) + request[at + 1 :] for at in range(len(request))]
     for body in bodies:

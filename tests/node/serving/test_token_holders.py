@@ -70,6 +70,8 @@ def test_every_query_and_message_declares_what_it_touches():
 def test_no_query_of_a_token_falls_through(d, monkeypatch):
     """A token's query is refused if it has no rule, or if its rule neither checks nor filters anything."""
     access = Access("app", ("own/",), ())
+
+    # Make the rule for `Pairs` answer without filtering, and remove the rule for `Count`.
     rules = token_answers.TOUCHES
     monkeypatch.setitem(rules, q.Pairs, rules[q.Pairs]._replace(answer=token_answers._in_full))
     monkeypatch.delitem(rules, q.Count)
@@ -146,16 +148,24 @@ def test_a_holder_never_gets_the_log_or_another_session(node, token):
     node["other/a"] = CANARY
     assert node.pop("other/a") == CANARY
     [(number, session)] = node_of(node).machine.sessions.items()
+
+    # Connecting without a subscription asks for the raw log.
     with holder_of(node, token) as holder:
         assert not holder.connect(None).messages and holder.connection.dead
     with holder_of(node, token) as holder:
         holder.connect(EVERYTHING)
+
+        # Writes in the other program's session are refused, whether they repeat its last batch or follow it.
         for sequence in (session.sequence, session.sequence + 1):
             assert holder.write_as(number, sequence, cmd.Clear()) == "NO_SESSION"
+
+        # Neither the members nor the statuses have a digest.
         holder.send(msg.GetMembers(1))
         [member] = holder.until(lambda: [each for each in holder.messages if isinstance(each, msg.Reply)])[0].members
         statuses = [each.status for each in holder.messages if isinstance(each, msg.NodeStatus)]
         assert statuses and not any(each.digest for each in (member, *statuses)) and node.status().digest
+
+        # `Tick` is an internal command.
         holder.send(msg.Forward(cmd.encode(cmd.Tick(2**60))))
 
         # The node ends the connection.
@@ -173,12 +183,18 @@ def test_a_holder_learns_nothing_of_the_leases_and_requests_of_others(node, toke
         requests = node_of(node).locks.open
         with holder_of(node, token) as holder, holder_of(node, token) as side:
             holder.connect(EVERYTHING)
+
+            # The client lists locks and running jobs. No id of a lease or request is among the bytes that it receives.
             assert holder.ask(q.Holders(None)).holders and holder.ask(q.Jobs("flags/q/", "running", 0, None))
             assert holder.effect(lambda each: isinstance(each, fx.Page)).rows[0].job.state == "running"
             assert not [each for each in (*leases, *dict(requests)) if each.to_bytes(8) in holder.received]
+
+            # It subscribes to those ids anyway, and gets only empty answers.
             holder.send(msg.Subscribe([], [], [], leases[-1:], requests))
             for request, _ in requests:
                 assert holder.effect(lambda each: isinstance(each, fx.Standing)) == fx.Standing(request)
+
+            # It tries to renew the leases on a second connection, and none is renewed.
             side.send(msg.Renew(0.0, leases))
             assert side.until(lambda: side.messages) == [msg.Renewed(0.0, [])]
             assert CANARY.encode() not in holder.received
@@ -190,8 +206,13 @@ def test_keys_and_values_that_no_program_could_read_are_refused(node, token):
     key = encode_key("own/a")
     value = encode(1)
     options = Options()
+
+    # Malformed: a value with an invalid byte, a truncated value, a key in a longer encoding than necessary, an empty
+    # value, and a value that is nested too deeply.
     bad = [cmd.Put(key, b"\xc1"), cmd.Update([(key, b"\x92\x01")]), cmd.Put(b"\xd9\x05own/a", value)]
     bad += [cmd.Transact([], [cmd.Enqueue(cmd.Append("own/s/", b"", None))]), cmd.Put(key, b"\x91" * 2**19)]
+
+    # Oversized: a key and a value.
     bad += [cmd.Put(encode_key("own/" * options.max_key_bytes), value), cmd.Put(key, encode(bytes(2**22 + 1000)))]
     with holder_of(node, token) as holder:
         holder.connect(EVERYTHING).open_session()
@@ -204,9 +225,12 @@ def test_one_entry_has_only_a_few_searches_of_all_keys(node, token):
     client that sends them in one batch is disconnected."""
     clear = cmd.DeletePrefix("own/")
     with connect(node, token) as d:
+        # Queue 200 deletions while the dict's thread is paused, so that they would all fit into one batch.
         with standing_still(d):
             futures = [runner_of(d).futures.submit(clear, 4, 60, None) for _ in range(200)]
         assert [future.result(60) for future in futures] == [0] * 200
+
+    # `write` returns None if the node ends the connection.
     with holder_of(node, token) as holder:
         holder.connect(EVERYTHING).open_session()
         assert holder.write(*[clear] * 200) is None
@@ -215,11 +239,14 @@ def test_one_entry_has_only_a_few_searches_of_all_keys(node, token):
 def test_one_call_names_a_limited_number_of_keys(node, token):
     """A token's transaction or query that names too many keys is refused, and the connection stays usable. A long key
     that is not a string counts as many keys."""
+    # Three long tuples or 6001 ints are too many for a transaction. Long strings count as one key each.
     with connect(node, node.create_token("all", write=""), copy=False) as d:
         for refused in ({(n, bytes(4000)): 1 for n in range(3)}, dict.fromkeys(range(6001))):
             with pytest.raises(EncodingError, match="at most 6,000 keys"):
                 d.transact(lambda t, refused=refused: t.update(refused))
         d.update({"x" * 60_000 + str(n): 1 for n in range(7)})
+
+    # Queries have a higher limit.
     with holder_of(node, token) as holder:
         holder.connect(msg.Subscribe([], []))
         for many in (guard.QUERY_KEYS_MAX + 1, QUERY_PARTS):
@@ -272,8 +299,12 @@ def test_a_node_decodes_no_long_key_that_is_not_text(node, monkeypatch):
         for call in (d.get, d.watch, d.delete):
             with pytest.raises(ReplidictError, match="over 4,096 bytes"):
                 call(key)
+
+        # Long strings and bytes are allowed.
         d.update(dict.fromkeys([bytes(5000), "x" * 5000, "\ud800" * 5000], 1))
         monkeypatch.delattr(equality, "_Comparables")  # from here on, decoding a key for comparison would fail
+
+        # A raw client uses the key in a watch, a pin, a write and a query.
         encoded = encode_key(key)
         holder.connect(msg.Subscribe([msg.Watched(1, encoded, None, 0)], [(2, encoded)])).open_session()
         assert "over 4,096 bytes" in holder.write(cmd.Delete(encoded))[0]
@@ -325,8 +356,12 @@ def test_ids_do_not_pile_up_between_two_updates(node, token, monkeypatch, by_wri
     monkeypatch.setattr(token_feed, "IDS_MAX", 3)
     with holder_of(node, token) as holder:
         holder.connect(EVERYTHING).open_session()
+
+        # Two writes of three ids each are fine, because an update answers each.
         for first in (1, 4):
             assert holder.write(*(cmd.OpenLease(first + n, 600_000) for n in range(3))) == [True] * 3
+
+        # Four ids at once end the connection, so that the next query gets no answer.
         leases = [7, 8, 9, 10]
         batch = cmd.Batch(holder.session, 3, 0, [cmd.OpenLease(lease, 600_000) for lease in leases])
         holder.send(msg.Forward(cmd.encode(batch)) if by_writing else msg.Subscribe([], [], [], leases))
@@ -393,9 +428,11 @@ def test_a_node_does_not_decode_a_value_to_check_it():
 def test_other_processes_hear_of_only_a_few_locks_of_transactions(node, token):
     """A token's process is told of at most `TRANSACT_LOCKS_MAX` transaction locks, and of none with a very long name.
     Otherwise another token could make every update megabytes long."""
+    # Twice as many names of transaction locks as are reported, and a very long one before them.
     names = [lock_of(f"own/{n}") for n in range(2 * TRANSACT_LOCKS_MAX)]
     names.insert(0, f"{TRANSACT_LOCK} 'own/{'x' * 900}'")
     with connect(node, node.create_token("all", write=""), copy=False) as d, holder_of(node, token) as holder:
+        # One token's client acquires them all under one lease. `d` is the other token's process.
         holder.connect(EVERYTHING).open_session()
         requests = [cmd.Acquire(name, n, 1, False, 0, True, "", "") for n, name in enumerate(names, 1)]
         holder.write(cmd.OpenLease(1, 600_000), *requests)
@@ -421,6 +458,8 @@ def test_checking_ranges_takes_a_limited_share_of_the_node(node, token, monkeypa
     are still answered."""
     # Each check seems to take 1000 seconds.
     monkeypatch.setattr(token_feed, "thread_time", count(step=1000).__next__)
+
+    # This query has the node check the range of keys that begin with "o". `NOTHING_BUT_ORDER` is an empty query.
     query = q.Find([], q.Expected([], None, [(KeyRange("o"), 0, 0)]))
     with holder_of(node, token) as holder:
         first, second, plain = map(holder.connect(EVERYTHING).ask, (query, query, q.NOTHING_BUT_ORDER))
@@ -484,8 +523,13 @@ def test_random_messages(node, token, seed, caplog):
     with node.lock("other/lock", info=CANARY, ttl=600) as held, node.queue("other/q/", ttl=600).get() as job:
         before = dict(node)
         copy = node_of(node)
+
+        # The generator also uses the real ids of other programs' leases, requests, sessions and lock tokens.
         generator = Generator(seed, [*copy.leases.held, *dict(copy.locks.open), *copy.machine.sessions, held.token])
         steps = 0
+
+        # Each step sends random writes, a random query and perhaps a random message. If the node ends the connection,
+        # the client connects again.
         while steps < 200:
             with holder_of(node, token) as holder:
                 holder.connect(EVERYTHING).open_session()
@@ -502,11 +546,15 @@ def test_random_messages(node, token, seed, caplog):
                         holder.send(message)  # the others are almost always invalid, which ends the connection
                     holder.ask(q.NOTHING_BUT_ORDER)
                 assert CANARY.encode() not in holder.received
+
+        # The other program's keys, lock and job are untouched.
         assert {key: value for key, value in node.items() if not str(key).startswith("own/")} == before
         held.check()
         assert not job.lost.is_set() and len(node.members()) == len(node.tokens()) == 1 and node.revision > 220
     wait_until(lambda: not runner_of(node)._connected._processes, "the node has forgotten the connections")
     assert not copy.history.waiters.opened and not [each for each in caplog.records if each.levelno >= logging.ERROR]
+
+    # The node's files are intact, too.
     address = node.status().address
     node.close()
     with ReplicatedDict(runner_of(node).path, address=address, secret=SECRET) as reopened:
@@ -541,6 +589,8 @@ def test_revocation_and_expiry_across_a_failover(tmp_path):
             old_leader.create_token("revoked", write="own/"),
             old_leader.create_token("expired", write="own/", ttl=3600),
         ]
+
+        # For each token, connect one dict to each of the three nodes.
         revoked, expired = (
             [stack.enter_context(connect(n, token, timeout=60)) for n in (old_leader, *survivors)] for token in tokens
         )
@@ -559,6 +609,7 @@ def test_revocation_and_expiry_across_a_failover(tmp_path):
         assert all(d.increment("own/n") for d in expired)
 
         def has_expired():
+            """Move the cluster's clock past the other token's ttl of an hour. The argument is in milliseconds."""
             leader = node_of(leader_of(survivors))
             leader.call_and_wait(lambda: leader.cluster_clock.skip_to(3_700_000))
             return not leader.machine.coordination.tokens.by_id

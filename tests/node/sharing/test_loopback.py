@@ -95,6 +95,8 @@ def test_a_process_without_the_key_cannot_attach(tmp_path, caplog):
             assert is_disconnected(sock)
         file = tmp_path / loopback.NAME
         assert sys.platform == "win32" or file.stat().st_mode & 0o777 == 0o600
+
+        # The file has two bytes for the port, and then the key. Replace the key with zeros.
         file.write_bytes(file.read_bytes()[:2] + bytes(loopback.SIZE))
         with pytest.raises(ReplidictError, match="no program could attach"):
             ReplicatedDict.attach(tmp_path, timeout=0)
@@ -125,6 +127,7 @@ def test_a_program_does_not_trust_whoever_has_the_port_now(tmp_path):
 def test_silent_callers_are_disconnected(tmp_path, monkeypatch, limit):
     """The node disconnects a caller that doesn't prove that it has the key, when a timeout expires or too many such
     callers wait."""
+    # Make the timeout too long to matter, and then set the limit under test to 0.
     monkeypatch.setattr(loopback, "PROVE_WITHIN", 10 * WITHIN)
     monkeypatch.setattr(loopback, limit, 0)
     with open_attachable(tmp_path), connect_without_key(tmp_path) as sock:

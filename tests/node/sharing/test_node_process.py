@@ -249,18 +249,26 @@ def test_the_secret_is_not_shown(tmp_path: Path) -> None:
 def test_the_program_gets_the_errors_of_opening(tmp_path: Path) -> None:
     """If the node can't be opened, the program gets the same exception as without `share=True`."""
     (address, other) = free_addresses(2)
+
+    # The address is in use.
     with open_shared(tmp_path / "d", address=address) as d:
         d["a"] = 1
         with pytest.raises(ReplidictError, match=f"can't listen on {address}: Address already in use"):
             open_shared(tmp_path / "e", address=address)
+
+    # The directory belongs to another address.
     with pytest.raises(ValueError, match=rf"replidict recover .* --address {other}"):
         open_shared(tmp_path / "d", address=other)
+
+    # The database is damaged.
     (tmp_path / "d" / "replidict.db").write_bytes(b"no database")
     with pytest.raises(StorageError) as alone:
         open_shared(tmp_path / "d", address=address, share=False)
     with pytest.raises(StorageError) as shared:
         open_shared(tmp_path / "d", address=address)
     assert str(shared.value) == str(alone.value)
+
+    # The TLS files are missing.
     missing = TLS(cert="missing.pem", key="missing.key", ca="missing.ca")
     with pytest.raises(SecurityError, match="can't read it"):
         open_shared(tmp_path / "f", address=address, tls=missing)
@@ -292,12 +300,13 @@ def test_other_options_that_have_no_effect(tmp_path: Path, caplog: pytest.LogCap
 def test_other_options_after_a_reload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a server reloads a program with other options, opening the dict waits until the last program with the old
     options has closed it."""
-    met = threading.Event()
+    is_waiting = threading.Event()
     sleep = time.sleep
 
     def look_again(seconds: float) -> None:
+        """The second opening sleeps for `RECONNECT_DELAY` between its attempts, which shows that it is waiting."""
         if seconds == attached_runner.RECONNECT_DELAY:
-            met.set()
+            is_waiting.set()
         sleep(seconds)
 
     monkeypatch.setattr(time, "sleep", look_again)
@@ -305,7 +314,7 @@ def test_other_options_after_a_reload(tmp_path: Path, monkeypatch: pytest.Monkey
         with open_shared(tmp_path / "d") as old:
             old["a"] = 1
             reloaded = pool.submit(open_shared, tmp_path / "d", options=Options(), timeout=60.0)
-            assert met.wait(60)
+            assert is_waiting.wait(60)
         with reloaded.result() as new:
             assert new["a"] == 1
 

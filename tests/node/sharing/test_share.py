@@ -133,6 +133,7 @@ def test_coroutines_wait_for_the_copy_without_blocking(tmp_path: Path) -> None:
         reads = a.get("k"), a.versioned("k"), a.barrier(), a.get("k", max_staleness=100.0)
         return asyncio.gather(*reads, a.set("n", 2), a.transact(lambda t: t["k"]), a.lock("x").acquire())
 
+    # The child reports the type of each result.
     assert before_attaching(tmp_path, begin) == "'int Versioned NoneType int int int bool'"
 
 
@@ -148,6 +149,7 @@ def test_streams_that_wait_for_the_copy_are_counted(tmp_path: Path, monkeypatch:
         request.scope["dict"] = d
         return asyncio.gather(*(watches.watch(request) for _ in range(2)), return_exceptions=True)
 
+    # The child reports the type of each result: a stream, and then a refusal.
     assert before_attaching(tmp_path, begin) == "'EventStream Problem'"
 
 
@@ -306,7 +308,8 @@ def test_a_long_path(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("temporary", ["", "t" * 100])
 def test_a_long_path_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, temporary: str) -> None:
-    """On macOS, a link in a temporary folder shortens the path, even if that folder's own path is long."""
+    """A dict can be shared even if its path is too long for a Unix socket and there is no /proc, as on macOS. A link in
+    a temporary folder shortens the path, even if that folder's own path is long."""
     is_folder = os.path.isdir
     monkeypatch.setattr(os.path, "isdir", lambda path: not str(path).startswith("/proc") and is_folder(path))
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / temporary) if temporary else None)
@@ -387,6 +390,8 @@ def test_another_node_in_the_directory(tmp_path: Path) -> None:
         other["a"] = 1
         reasons: list[ReplidictError] = []
         other.on_stop(reasons.append)
+
+        # Suspend the node process, and create a new dict in its directory before it continues.
         node = node_pid(path)
         stop(node)  # so it notices late
         shutil.rmtree(path)
@@ -419,6 +424,8 @@ def test_administration_of_an_attached_process(tmp_path: Path) -> None:
         assert len(other.members()) == 2
         with pytest.raises(ReplidictError, match="removing"):
             other.remove_peer("127.0.0.1:9")
+
+    # Backups work too, here with a dict that has no address.
     with open_shared(tmp_path / "e") as host, open_shared(tmp_path / "e") as other:
         other["a"] = 1
         backup = other.backup(tmp_path / "backup")

@@ -172,12 +172,15 @@ def test_a_full_disk_keeps_no_lock(crowd: list[Dict]) -> None:
     """On a full disk, a lock is released even if a value in the same batch is refused because it does not fit."""
     fill(crowd[0])
     with ExitStack() as stack, ThreadPoolExecutor(10) as threads, ExitStack() as held_up:
+        # Ten dicts hold a lock each, and their threads are paused.
         locks = [d.lock(f"lock {number}", ttl=600) for number, d in enumerate(crowd)]
         for d, lock in zip(crowd, locks, strict=True):
             lock.acquire()
             # This keeps alive the lease with which `lock` would end.
             stack.enter_context(d.lock(f"held by {lock.name}", ttl=600))
             held_up.enter_context(standing_still(d))
+
+        # Each queues a large write and a release, which are sent in one batch when its thread continues.
         written = [d.submit(number, bytes(900_000)) for number, d in enumerate(crowd)]
         released = [threads.submit(lock.release) for lock in locks]
         wait_until(lambda: all(len(copy_of(d).proposals._queue) == 2 for d in crowd), "both are queued")
@@ -210,6 +213,8 @@ def test_a_node_without_a_leader_after_a_crash(tmp_path: Path, monkeypatch: pyte
     then, the processes that share it can't read, but they see its status and can make a backup."""
     with open_attachable(tmp_path / "d") as host:
         host["a"] = 1
+
+    # Make the node behave as if it had been killed, and had no leader yet.
     monkeypatch.setattr(RaftNode, "_has_what_readers_saw", lambda self: False)
     with open_attachable(tmp_path / "d"), open_shared(tmp_path / "d") as d:
         wait_until(lambda: d.status().keys == 1, "the node has reported its status")
@@ -217,6 +222,8 @@ def test_a_node_without_a_leader_after_a_crash(tmp_path: Path, monkeypatch: pyte
         assert d.backup(tmp_path / "backup").keys == 1
         with pytest.raises(ReadTimeout, match="waits for a leader to confirm"):
             d.get("a", timeout=0.1)
+
+        # Writes find no leader either.
         monkeypatch.setattr(NodeLink, "route", lambda self: None)
         with pytest.raises(NotCommitted, match="no leader could be reached"):
             d.set("a", 2, timeout=0.1)
@@ -291,6 +298,8 @@ def test_a_lock_that_is_released_while_its_process_is_forgotten(
     ):
         lock = late.lock("x", ttl=WITHIN)
         assert lock.acquire()
+
+        # While `late` receives nothing, two newer sessions push its session out, and then it releases the lock.
         with only_sending(late):
             d["large"] = bytes(2**21)  # more than the connection can queue
             for n in range(2):
