@@ -133,9 +133,11 @@ def test_a_run_under_nohup_survives_a_logout(tmp_path: Path) -> None:
 
 @needs_linux("it sets a limit of another process")
 def test_a_node_that_cannot_write_ends_the_wait_for_a_leader_with_its_error(tmp_path: Path) -> None:
+    """If a benchmark's node can't write to its disk, its calls fail, and waiting for a leader raises the node's error
+    instead of hanging."""
     with cluster(tmp_path, "replidict", 1) as nodes:
         node = nodes.leader()
-        psutil.Process(node.node_pid).rlimit(psutil.RLIMIT_FSIZE, (0, 0))
+        psutil.Process(node.node_pid).rlimit(psutil.RLIMIT_FSIZE, (0, 0))  # every write to a file now fails
         with pytest.raises(Failed, match="StorageError"):
             node.client.call("fill")
         with pytest.raises(Failed, match="Make sure the disk has space"):
@@ -351,6 +353,8 @@ def test_the_client_of_etcd_uses_no_proxy(tmp_path: Path, monkeypatch: pytest.Mo
 @needs_linux("the long benchmarks measure processes in /proc")
 @pytest.mark.parametrize("way", overload.WAYS)
 def test_the_overload_benchmark_floods_a_node(way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """For each way of connecting, the overload benchmark can write to a cluster without unknown outcomes, and read a
+    value back. The patches make the run short and gentle."""
     if way == "etcd" and (why := etcd.missing()):
         pytest.skip(why)
     monkeypatch.setattr(overload, "MEASURED", 0.1)
@@ -388,16 +392,22 @@ def test_hashicorp_raft_takes_writes_and_reads(tmp_path: Path) -> None:
 
 
 def test_etcd_messages() -> None:
-    """The etcd messages are encoded and decoded correctly. The expected bytes follow the protobuf specification."""
+    """The hand-written etcd messages are encoded and decoded as the protobuf specification says. Each field begins with
+    a byte that is its number times 8, plus 0 for an integer, or plus 2 for bytes with a length."""
+    # Writes and reads.
     assert etcd_wire.put_request(b"k", b"v" * 300) == b"\x0a\x01k\x12\xac\x02" + b"v" * 300
     assert etcd_wire.range_request(b"k", serializable=True) == b"\x0a\x01k\x38\x01"
     assert etcd_wire.txn_request([b"p"]) == b"\x12\x03\x12\x01p"
     pair = etcd_wire.bytes_field(1, b"k") + b"\x10\x05" + etcd_wire.bytes_field(5, b"v")
     assert etcd_wire.value_of(etcd_wire.bytes_field(1, b"") + etcd_wire.bytes_field(2, pair)) == b"v"
     assert etcd_wire.value_of(b"") is None
+
+    # Watches.
     assert etcd_wire.watch_request(b"k") == b"\x0a\x03\x0a\x01k"
     event = etcd_wire.bytes_field(2, pair)
     assert etcd_wire.watched_values(b"\x10\x01" + etcd_wire.bytes_field(11, event) * 2) == [b"v", b"v"]
+
+    # Transactions.
     compare = b"\x10\x02\x1a\x01k\x30\x07"  # target: mod revision; key; 7
     assert etcd_wire.txn_request([b"p"], [(b"k", 7)]) == b"\x0a\x07" + compare + b"\x12\x03\x12\x01p"
     assert etcd_wire.read_request([b"r"]) == b"\x12\x03\x0a\x01r"
@@ -406,6 +416,8 @@ def test_etcd_messages() -> None:
     answer = b"\x10\x01" + b"".join(etcd_wire.bytes_field(3, each) for each in responses)
     assert etcd_wire.succeeded(answer) and not etcd_wire.succeeded(b"")
     assert etcd_wire.read_values(answer) == [(b"v", 7), (None, 0)]
+
+    # Locks, leases and a member's status.
     assert etcd_wire.lock_request(b"k", 5) == b"\x0a\x01k\x10\x05" and etcd_wire.lease_grant_request(5) == b"\x08\x05"
     assert etcd_wire.member_and_leader(b"\x0a\x03\x10\x80\x01" + b"\x20\x80\x01" + b"\x30\x07") == (128, 128, 7)
 

@@ -64,11 +64,12 @@ def test_a_failed_payment_is_listed_and_can_be_retried(client, monkeypatch):
 
 
 def test_the_nightly_report_adds_up_the_paid_orders(client):
+    """The nightly report is scheduled, and its revenue includes only paid orders. The card "0002" is declined."""
     client.put("/orders/a", json=PURCHASE).raise_for_status()
     client.put("/orders/b", json=PURCHASE | {"count": 1, "card": "0002"}).raise_for_status()
     wait_until_paid(client, "a")
     shop = client.app.state.shop
     assert "reports/.schedules/nightly" in shop.d
-    client.portal.call(shop.reports.put, datetime(2001, 2, 3, 3, tzinfo=UTC))
+    client.portal.call(shop.reports.put, datetime(2001, 2, 3, 3, tzinfo=UTC))  # run the report now
     wait_until(lambda: "revenue/2001-02-03" in shop.d, "the report is written")
     assert shop.d["revenue/2001-02-03"] == Decimal("3.00")

@@ -112,6 +112,7 @@ def test_the_blocks_of_the_readme_work_in_order_in_one_folder(tmp_path: Path, mo
     numbers = re.findall(r"^python node\.py (\d)$", README, re.MULTILINE)
 
     def start(number):
+        """Start one node's process, which prints to a file."""
         with Path(f"printed{number}").open("w") as printed:
             process = processes.enter_context(
                 subprocess.Popen([sys.executable, "-u", "node.py", number], stdout=printed)
@@ -120,6 +121,7 @@ def test_the_blocks_of_the_readme_work_in_order_in_one_folder(tmp_path: Path, mo
         return process
 
     def dicts_of(number):
+        """Return the dicts that a node has printed since its last start."""
         return [
             ast.literal_eval(line)
             for line in re.findall(r"^\{.*\}$", Path(f"printed{number}").read_text(), re.MULTILINE)
@@ -131,6 +133,8 @@ def test_the_blocks_of_the_readme_work_in_order_in_one_folder(tmp_path: Path, mo
     with ExitStack() as processes:
         first, *_ = [start(number) for number in numbers]
         wait_until(lambda: all(map(has_all, numbers)), "each has printed what all have written")
+
+        # Kill node 0. Its first output after the restart must have a newer value from node 1.
         first.kill()
         first.wait()
         printed_before = len(dicts_of(1))

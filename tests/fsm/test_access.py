@@ -189,6 +189,8 @@ def test_a_token_can_not_use_the_sessions_leases_and_requests_of_others(machine)
     second = Session(machine, "id2")
     session = Session(machine)
     assert second(cmd.OpenLease(7, 1000)) == session(cmd.OpenLease(1, 1000)) == [True]
+    # A program without a token has `LEASE`, and the requests `HOLDS`, `HAS_JOB` and `WAITS`. Lease 7 is the second
+    # token's.
     before = others_state(machine)
     apply_next(machine, cmd.encode(cmd.Tick(0)))
     ignored = [cmd.ReleaseLock("own/lock", HOLDS), cmd.CloseSession(1), cmd.CloseSession(second.number)]
@@ -226,18 +228,23 @@ def test_a_token_ends_with_one_entry(how):
     """When a token is revoked or expires, its sessions are closed and it can't open new ones. Its leases end
     `LEASES_END_WITHIN` later. All of that also works in a state that was loaded from a snapshot.
     """
+    # The token may write under "own/", and expires at the time 5000.
     machine = with_token(cmd.CreateToken("app", "id", b"", (), ("own/",), 5000))
     session = Session(machine)
     assert session(cmd.OpenLease(1, 10**9), acquire("own/lock", 2, 1)) == [True, 1]
     machine.take_changes()
     machine = reloaded(machine)
     session.machine = machine
+
+    # The token works until it ends.
     apply_next(machine, cmd.encode(cmd.Tick(4999)))
     assert session(put("own/a")) == [1] and apply_operation(machine, cmd.AsToken("id", put("own/b"))) == 2
     if how == "revoked":
         assert perform(machine, cmd.RevokeToken("app"), cmd.RevokeToken("app")) == [True, False]
     else:
         apply_next(machine, cmd.encode(cmd.Tick(5000)))
+
+    # Now every use is refused, but its lock remains until its lease ends.
     assert session(put("own/c")) is Refusal.NO_SESSION
     assert apply_operation(machine, cmd.AsToken("id", put("own/c"))).startswith("AccessDenied")
     assert apply_next(machine, cmd.encode(cmd.OpenTokenSession(NONCE, "id"))) is None
@@ -253,13 +260,16 @@ def test_a_token_that_loses_a_right_loses_its_sessions_and_leases(machine):
     """
     session = Session(machine)
     assert session(cmd.OpenLease(1, 10**9), acquire("own/lock", 2, 1)) == [True, 1]
+    # The token may now also write under "flags/", and expires after 60 seconds.
     assert apply_operation(machine, cmd.UpdateToken("app", (), ("own/", "flags/"), True, 60_000)) is True
     assert session(put("flags/a"), cmd.RenewLeases([1])) == [1, 1]
+
+    # It loses the right to write under "own/".
     apply_operation(machine, cmd.UpdateToken("app", None, ("flags/",), False, None))
     machine.take_changes()
     for each in (reloaded(machine), machine):
         assert session.number not in each.sessions and each.coordination.tokens.by_id["id"].generation == 1
-        assert Session(each)(cmd.RenewLeases([1]), put("flags/b")) == [0, 2]
+        assert Session(each)(cmd.RenewLeases([1]), put("flags/b")) == [0, 2]  # no lease is renewed; revision 2
         apply_next(each, cmd.encode(cmd.Tick(guard.LEASES_END_WITHIN)))
         assert not each.coordination.locks.by_name and each.coordination.tokens.by_id
         apply_next(each, cmd.encode(cmd.Tick(60_000)))
@@ -272,6 +282,7 @@ def test_a_session_after_a_restore_does_not_inherit_a_token(machine):
     """
     number = Session(machine).number
     machine.take_changes()
+    # As in a restore, drop the sessions, and continue at an earlier log index.
     machine.sessions = {}
     machine.applied_index = number - 1
     restored = reloaded(machine)
@@ -313,11 +324,16 @@ def test_unacknowledged_results_are_limited(machine, monkeypatch):
     monkeypatch.setattr(guard, "RESULT_BYTES_MAX", 10_000)
     large = cmd.SetDefault(encode_key("own/a"), encode(b"x" * 3000))
     sessions = [Session(machine) for _ in range(5)]
+    # In one batch, the fourth result of 3,000 bytes exceeds the limit, and later operations are refused.
     assert sessions[0](*[large] * 6)[3:] == [large.value, guard.TOO_MANY_RESULTS, guard.TOO_MANY_RESULTS]
+
+    # The limit also holds across sessions.
     for session in sessions * 5:
         session(large)
         kept = sum(guard.result_bytes(found) for each in machine.sessions.values() for _, found in each.replies)
         assert kept <= 10_100
+
+    # Empty batches have no results, but their replies are limited too.
     small = Session(machine)
     for _ in range(2 * guard.REPLIES_MAX):
         small()
@@ -351,9 +367,11 @@ def test_arguments_that_no_program_sends_are_refused(machine):
     session = Session(machine)
     value = encode(1)
     session(cmd.OpenLease(1, 1000), acquire("own/lock", 2, 1))
+    # An empty unique name, the request id 0, a request id that is in use, a negative `keep`, and a huge delay.
     bad = [cmd.PutUniqueJob("own/q/", value, 0, 0, ""), cmd.TakeJob("own/q/", 0, 1, True), acquire("own/other", 2, 1)]
     bad += [cmd.Append("own/s/", value, -1), cmd.PutJob("own/q/", value, 0, 2**64 - 1)]
     key = encode_key("own/a")
+    # An `Add` with a TTL inside a transaction.
     bad.append(cmd.Transact([], [cmd.Delete(key), cmd.Expiring(cmd.Add(key, value), 1, None)]))
     assert all(isinstance(each, str) for each in session(*bad))
 
@@ -383,6 +401,7 @@ def outside(machine):
 def test_random_operations(seed):
     """Whatever a token sends, no node stops, nothing outside its prefixes changes, and its results don't depend on what
     it may not read. A node that has loaded a snapshot stays in step."""
+    # Two state machines differ only in data that the token may not read.
     machines = [with_token(), with_token()]
     for machine, hidden in zip(
         machines, ([("other/a", 1), (None, 1)], [("other/a", "2"), ("other/b", 3)]), strict=True
@@ -398,6 +417,8 @@ def test_random_operations(seed):
         )
         machine.take_changes()
     before = outside(machines[0])
+
+    # The third session runs on a reloaded copy of the first machine.
     generator = Generator(seed, [LEASE, HOLDS, HAS_JOB, WAITS])
     sessions = [*map(Session, machines)]
     sessions.append(Session(reloaded(machines[0])))
@@ -430,6 +451,8 @@ def test_a_node_shows_that_it_is_alive_while_it_looks_up_many_leases(machine, mo
     session(*(cmd.OpenLease(lease, 60_000) for lease in leases))
 
     class Noting(dict):
+        """A dict that records which leases are looked up in it."""
+
         def __contains__(self, lease):
             lookups_between_calls[-1].add(lease)
             return super().__contains__(lease)

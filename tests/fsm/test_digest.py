@@ -26,11 +26,14 @@ from tests.support.storage import put
 def test_the_digest_depends_on_the_state_alone(history: list[bytes], cuts: list[int], order: Random) -> None:
     """A state always has the same digest: applied at once or in parts, with other digests in between, loaded, or loaded
     and then applied further, and however many rows are hashed at a time."""
+    # `whole` applies three commands at a time, and hashes its rows one by one.
     with mock.patch.object(digest, "SETTLE_ROWS", 1):
         whole = StateMachine(DEFAULT_CODEC)
         for cut in (*range(0, len(history), 3), len(history)):
             replay(history[:cut], whole)
             whole.take_changes()
+
+    # `machine` applies them in random parts, and is sometimes hashed or reloaded in between.
     machine = StateMachine(DEFAULT_CODEC)
     for cut in sorted(cuts):
         replay(history[:cut], machine)

@@ -125,6 +125,7 @@ def test_depth_is_bounded_by_a_number_alone() -> None:
     assert key_at(canonical_key(encode_key(deepest)), encode_key(deepest)) == deepest
     with pytest.raises(EncodingError):
         encode_key(nest(MAX_DEPTH + 1))
+    # Wrap it in one more tuple by hand: a MessagePack array of one item, inside the extension type 3.
     payload = b"\x91" + encode(deepest)
     with pytest.raises(EncodingError):
         canonical_key(b"\xc8" + len(payload).to_bytes(2, "big") + b"\x03" + payload)

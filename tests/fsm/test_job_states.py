@@ -85,10 +85,13 @@ def test_an_idle_worker_that_dies_uses_up_no_attempt():
     """
     log = new_log()
     log.perform(cmd.OpenLease(2, TTL))
+    # Requests 1 and 2 wait, each allowing one attempt of 500 ms. The job is reserved for request 1, whose lease ends.
     for operation in (take(1, 1, 500, lease=2), take(2, 1, 500), PUT, cmd.EndLeases([2])):
         log.perform(operation)
         log.reload()
     log.tick(5000)
+
+    # Request 2 starts the attempt at the time 5000, and can do so only once.
     assert [log.perform(cmd.StartJob(2, 1, 500)) for _ in range(2)] == [True, False]
     log.tick(5499)
     assert jobs(log) == [("running", 1, None)]
@@ -107,13 +110,18 @@ def test_a_job_is_passed_to_each_waiting_worker_once_per_attempt():
     never passed a job on are preferred. Once all have tried, it is delayed. Skipped workers keep their place for other
     jobs."""
     log = new_log(5)
+    # Request 1 gets the job, and 2 to 5 wait. The requests 2, 3 and 5 are from workers 10 and 20, which have passed
+    # jobs on before.
     for operation in (PUT, take(1), take_as(2, 10), take_as(3, 20), take(4), take_as(5, 20)):
         log.perform(operation)
+    # `request` passes the job on as `worker`, and the request `following` gets it.
     for request, worker, following in ((1, 10, 4), (4, 30, 3)):
         assert log.perform(cmd.PassJob(request, 500, "no", worker)) is True
-        assert holder(log) == following and jobs(log) == [("running", 1, "no")]
+        assert holder(log) == following and jobs(log) == [("running", 1, "no")]  # state, attempts, error
     log.perform(cmd.PassJob(3, 500, "nor I", 20))
     assert jobs(log) == [("delayed", 1, "nor I")]
+
+    # Request 2 was skipped, and gets the next job.
     log.perform(PUT)
     assert holder(log) == 2
 
@@ -124,7 +132,8 @@ def test_ever_new_workers_do_not_pass_a_job_on_for_ever():
     """
     log = new_log(5)
     log.perform(PUT)
-    log.perform(take(1, 1))
+    log.perform(take(1, 1))  # request 1, which allows one attempt
+    # Each worker starts the job, and passes it on to a new one that waits.
     for request in range(1, TRIED_MAX + 2):
         log.perform(cmd.StartJob(request, 1, 0))
         log.perform(take(request + 1, 1))
@@ -161,13 +170,18 @@ def test_a_unique_name_is_free_once_its_job_has_ended():
     """
     log = new_log()
     assert [log.perform(unique(name)) for name in "aab"] == [1, 1, 2]
+    # Job 1 is running, so its name is still taken.
     log.perform(take(1))
     revision = log.machine.revision
     assert log.perform(unique("a")) == 1 and log.perform(transaction(unique("a"))) == revision
+
+    # A transaction finishes job 1, and adds job 3 under its name. Then job 2 fails, which frees the name "b".
     log.perform(transaction(unique("a"), unique("a"), writes=[finish(1, 1)]))
     log.perform(take(2))
     log.perform(cmd.EndAttempt(2, 0, "no", fail=True))
     assert [log.perform(unique(name)) for name in "ab"] == [3, 4]
+
+    # Once job 2 is retried and job 4 is cancelled, the name "b" means job 2 again.
     assert log.perform(cmd.RetryJob(Q, 2)) and log.perform(cmd.CancelJob(Q, 4)) and log.perform(unique("b")) == 2
 
 
@@ -178,10 +192,13 @@ def test_entries_share_the_fate_of_their_transaction():
     log = new_log()
     append = cmd.Append("s/", VALUE, 2)
     before = dict(log.machine.system_rows)
+    # Three refusals: a failed check, finishing a job that is not held, and appending to a queue.
     assert log.perform(transaction(PUT, checks=[(encode_key("k"), 7)])) == [encode_key("k")]
     assert "LeaseLost" in log.perform(transaction(PUT, writes=[finish(1, 1)]))
     assert "a queue, not a stream" in log.perform(transaction(PUT, cmd.Append(Q, VALUE, None), writes=[put("k", 1)]))
     assert not log.map and log.machine.system_rows == before
+
+    # This one succeeds, with revision 1. The stream keeps only its last two entries.
     assert log.perform(transaction(PUT, append, append, PUT, append, writes=[put("k", 1)])) == 1
     assert sorted(log.map) == ["k", key_of(Q, 1), key_of(Q, 2), key_of("s/", 2), key_of("s/", 3)]
     assert {item.revision for item in log.machine.items.values()} == {1}

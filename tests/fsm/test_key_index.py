@@ -141,10 +141,12 @@ def test_a_reader_waits_for_a_command_instead_of_copying(monkeypatch: pytest.Mon
     is done. Neither reads the whole dict."""
     machine = machine_after(*(put(key, 1) for key in "abc"))
     pairs_in_order(machine, "", None, 1)  # builds the index
+    # Put the machine in the middle of a command that removes "a".
     machine.revision += 1
     at_rest = machine._overlay({"a": None})
 
     def finish() -> None:
+        """Complete the command. This replaces the reader's pause."""
         machine.items.pop("a", None)
         machine.readable = at_rest
         machine.settled = machine.revision
@@ -167,17 +169,19 @@ def test_nobody_sees_half_a_change(monkeypatch: pytest.MonkeyPatch, method: str,
     halves = []
 
     def moved(items: dict[Any, Item], key: Any, item: Item | None) -> None:
+        """Move one key, and record the map as it is then."""
         put_in(items, key, item)
         halves.append({**items})
 
     def disturbed(items: dict[Any, Item]) -> Any:
+        """At the first read, add two keys, and answer from the map as it was after only one of them."""
         if not halves:
             pairs = [(encode_key(key), encode(1)) for key in "ab"]
             machine.show(machine.make_items("ab", pairs, [machine.revision] * 2), in_place=True)
             return getattr(halves[0], method)()
         return getattr(dict, method)(items)
 
-    machine.items = type("Shared", (dict,), {method: disturbed})()
+    machine.items = type("Shared", (dict,), {method: disturbed})()  # `disturbed` replaces `copy` or `__len__`
     machine.readable = machine.items
     machine.revision += 1  # the command begins before the reader does
     monkeypatch.setattr(key_map, "COPY_AT_ONCE", 100_000)
@@ -425,6 +429,7 @@ def test_listing_a_large_sub_dict_does_not_wait_for_another_thread(monkeypatch: 
     lengths = []
 
     def list_meanwhile(*arguments: Any) -> Any:
+        """In the middle of the first listing, let another thread complete a second one."""
         monkeypatch.undo()
         other = threading.Thread(target=lambda: lengths.append(len(items_under(machine, "s"))))
         other.start()

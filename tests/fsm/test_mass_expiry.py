@@ -134,7 +134,9 @@ def test_lowering_keep_clears_the_old_entries():
 
 def test_no_lock_and_no_job_waits_for_a_backlog_of_keys():
     """Keys that are due earlier don't delay the end of a lease, or of a job's delay."""
+    # 30 keys expire at the time 10. At 20, lease 1 ends, and the job's delay is over.
     log = filled([*expiring_keys(30), cmd.OpenLease(1, 20), cmd.OpenLease(2, 900), cmd.PutJob("q/", encode(1), 0, 20)])
+    # Request 1 holds the lock with lease 1, and request 2 waits for it. Request 3 waits for the job.
     perform(log.machine, acquire("x", 1, 1), acquire("x", 2, 2), cmd.TakeJob("q/", 3, 2, True))
     log.tick(20)
     assert list(log.machine.coordination.locks.by_name["x"].holders) == [2]
@@ -145,6 +147,8 @@ def test_a_lease_that_is_partly_removed_stays_ended():
     """An expired lease whose keys are still being removed can't be renewed or used, and its worker gets no job. Its
     lock passes on only after its last key is gone.
     """
+    # Lease 1 has 30 keys, holds the lock, and expires at the time 10. Lease 2 waits for the lock. Requests 3 and 4 wait
+    # for a job, with the leases 1 and 2.
     log = filled([*leased_keys(30), cmd.OpenLease(2, 900), acquire("x", 1, 1), acquire("x", 2, 2)])
     perform(log.machine, cmd.TakeJob("q/", 3, 1, True), cmd.TakeJob("q/", 4, 2, True))
     log.tick(10)
@@ -153,7 +157,7 @@ def test_a_lease_that_is_partly_removed_stays_ended():
     assert log.perform(cmd.Expiring(put("more", 1), None, 1)).startswith("LeaseLost")
     log.perform(cmd.PutJob("q/", encode(1), 0, 0))
     state = log.machine.coordination
-    while len(log.map) > 1:
+    while len(log.map) > 1:  # until only the job's key is left
         assert list(state.locks.by_name["x"].holders) == [1]
         log.tick(10)
     drain(log, 10)
@@ -165,13 +169,13 @@ def test_a_lease_that_is_partly_removed_stays_ended():
 def test_no_write_acts_on_an_overdue_key(fill):
     """To a write, a key is gone when its time is over, even if no `Tick` has removed it yet."""
     log = filled(fill(30))
-    log.tick(10)
+    log.tick(10)  # all 30 keys are due, but this removes only the first few
     assert log.perform(cmd.IncrementExpiring(encode_key("s/29"), encode(5), encode(0), 10)) == encode(5)
     assert log.perform(cmd.Add(encode_key("s/28"), encode(2))) is True
     assert log.perform(cmd.Expire(encode_key("s/27"), 900)) is False
     read = [(encode_key("s/26"), log.machine.items["s/26"].revision)]
     assert log.perform(cmd.Transact(read, [put("other", 1)])) == [encode_key("s/26")]
-    assert log.perform(cmd.Put(b"\xc1", encode(1))).startswith("EncodingError")
+    assert log.perform(cmd.Put(b"\xc1", encode(1))).startswith("EncodingError")  # a malformed key
     drain(log, 10)
     assert log.map == {"s/29": 5, "s/28": 2}
 

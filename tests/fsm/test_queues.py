@@ -225,12 +225,13 @@ def test_gaps_between_imported_entries_do_not_count() -> None:
     """`keep` counts a stream's entries, not its numbers, so a gap between imported entries removes none too early.
     Imported entries with very many gaps are never trimmed, because searching the gaps would block every node.
     """
+    # Two entries with one large gap, and 150 entries with a gap after each. `kept` includes the first new entry.
     for numbers, kept in (([7, 2**20], 3), ([10**14 + 10**6 * n for n in range(150)], 151)):
         log = Log()
         for number in numbers:
             log.perform(put(key_of("p/", number), number))
         log.perform(cmd.AdoptEntries("p/", False))
-        assert log.perform(cmd.Append("p/", encode("new"), 3)) == numbers[-1] + 1
+        assert log.perform(cmd.Append("p/", encode("new"), 3)) == numbers[-1] + 1  # keep=3
         assert len(log.map) == kept
         for _ in range(3):
             log.perform(cmd.Append("p/", encode("new"), 3))
@@ -259,17 +260,18 @@ def test_entries_that_were_imported_are_taken_over() -> None:
         log = Log()
         for number in (7, 12):
             log.perform(put(key_of("p/", number), number))
+        # These keys only resemble entries.
         for other in ("p/other", "p/1766592000000000", key_of("p/", 0)):
             log.perform(put(other, 0))
         if kind == "stream":
             assert log.perform(cmd.AdoptEntries("p/", False)) is True
-            log.perform(put("p/9999999999999999", 0))
+            log.perform(put("p/9999999999999999", 0))  # stored later, so it doesn't affect the numbers
             assert log.perform(cmd.Append("p/", encode(0), None)) == 13
             assert log.perform(cmd.Append("p/", encode(0), 3)) == 14 and key_of("p/", 7) not in log.map
         else:
             log.perform(cmd.OpenLease(1, TTL))
             assert log.perform(cmd.AdoptEntries("p/", True)) is True
             assert log.perform(cmd.TakeJob("p/", 5, 1, False)) is True
-            assert log.perform(cmd.AdoptEntries("p/", True)) is False
+            assert log.perform(cmd.AdoptEntries("p/", True)) is False  # the queue exists already
             assert Counter(job.number for job in log.machine.coordination.queues.jobs.values()) == {7: 1, 12: 1}
             assert log.perform(cmd.PutJob("p/", encode(0), 0, 0)) == 13

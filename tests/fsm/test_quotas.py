@@ -212,6 +212,8 @@ def test_quotas_do_what_the_model_says(seed):
     for step in range(400):
         apply_next(machine, cmd.encode(cmd.Tick(step * 3)))
         operation = any_operation(random, machine)
+        # Apply the operation to a copy without quotas too. The model then names the keys to evict, or None for a
+        # refusal.
         before = copied(machine)
         without_quotas = copied(machine)
         perform(without_quotas, *(cmd.SetQuota(prefix, None, False) for prefix in sorted(model.quotas)))

@@ -150,6 +150,8 @@ def test_exactly_the_growth_past_the_limit_is_refused(history: list[cmd.Operatio
         growth = size_of(unlimited) - size_of(start)
         fitting = limit(reloaded(start), size_of(unlimited) if growth > 0 else 1)
         assert (apply_operation(fitting, operation), state_of(fitting)) == (result, after)
+
+        # Count the existing keys to which the operation has added a TTL. That growth is never refused.
         old = {item.position for item in start.items.values()} - start.coordination.leases.expiring.keys()
         expiring = unlimited.coordination.leases.expiring
         ttls = sum(item.position in expiring and (key in start.items and start.items[key].position in old)
@@ -198,6 +200,7 @@ def test_ttls_and_errors_may_use_only_a_margin(monkeypatch: pytest.MonkeyPatch) 
     """In a dict that is over its limit, TTLs and job errors may use only a small margin. Beyond it, a new TTL is
     refused, and a job still fails, but with a shortened error.
     """
+    # The margin has room for two TTLs.
     monkeypatch.setattr("replidict.fsm.size.limit.LEAST_MARGIN", 2 * prepared().weights.expiry)
     machine = limit(prepared(*map(increment, "abc"), cmd.PutJob("q/", b"1", 0, 0)), 10)
     assert [is_refusal(apply_operation(machine, cmd.Expire(encode_key(key), 50))) for key in "abc"] == [

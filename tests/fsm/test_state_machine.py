@@ -300,6 +300,7 @@ def test_the_session_used_longest_ago_ends(monkeypatch: pytest.MonkeyPatch) -> N
     apply_batch(machine, batch(1, put("a", 1), session=1))
     machine.take_changes()
     apply_next(machine, cmd.encode(cmd.OpenSession(NONCE)))
+    # Session 2 is closed. The new session's number is its log index, 5.
     assert list(machine.sessions) == [3, 1, 5]
     changes = machine.take_changes()
     assert changes.sessions[2] is None and changes.session_count == 3
@@ -323,7 +324,7 @@ def test_a_closed_session_leaves_nothing() -> None:
     """A session can close itself or another one. Its batches are then refused, and not applied again."""
     machine = new_state_machine(2)
     last = batch(1, put("a", 1), cmd.CloseSession(2), cmd.CloseSession(2), cmd.CloseSession(1), session=1)
-    assert apply_batch(machine, last) == [1, True, False, True]
+    assert apply_batch(machine, last) == [1, True, False, True]  # a revision, then whether each session was open
     assert machine.sessions == {} and machine.take_changes().sessions == {1: None, 2: None}
     assert apply_batch(machine, last) is Refusal.NO_SESSION and machine.revision == 1
 
@@ -349,9 +350,10 @@ def test_a_retry_does_not_keep_a_session_alive(monkeypatch: pytest.MonkeyPatch) 
     machine = new_state_machine(2)
     apply_batch(machine, batch(1, put("a", 1), session=1))
     apply_batch(machine, batch(1, put("a", 1), session=2))
-    apply_batch(machine, batch(1, put("a", 1), session=1))
-    apply_batch(machine, batch(5, put("a", 1), session=1))
+    apply_batch(machine, batch(1, put("a", 1), session=1))  # repeated
+    apply_batch(machine, batch(5, put("a", 1), session=1))  # refused, because of the gap
     apply_next(machine, cmd.encode(cmd.OpenSession(NONCE)))
+    # Session 1 is closed. The new session's number is its log index, 7.
     assert list(machine.sessions) == [2, 7]
 
 
@@ -373,6 +375,7 @@ def test_each_change_has_a_revision_and_a_row() -> None:
     )  # fmt: skip
     assert found == [1, False, one, False, False, False, None, True, True, 4, two, [b, one], None, 0]
     changes = machine.take_changes()
+    # Each row is (position, key, value, revision). The value of a removed key is None.
     assert rows_of(changes) == [
         (1, a, one, 1), (1, a, two, 2), (1, a, one, 3), (2, b, one, 4), (1, a, two, 4), (1, a, None, 5),
         (2, b, None, 6),
@@ -386,6 +389,7 @@ def test_take_what_every_machine_can_decode() -> None:
     a = encode_key("a")
     z = encode_key("z")
     zoned = encode(dt.datetime(2024, 1, 1, tzinfo=ZoneInfo("Europe/Paris")))
+    # `Take` returns None if there is no such key, and False if it keeps the key. A put returns its revision.
     assert apply_batch(machine, batch(1, cmd.Take(), cmd.Take(a), put("a", 1), cmd.Put(z, zoned))) == [None, None, 1, 2]
     assert apply_batch(machine, batch(2, cmd.Take(z), cmd.Take(), cmd.Take(a))) == [False, False, [a, encode(1)]]
     assert list(machine.items) == ["z"] and machine.revision == 3
@@ -396,10 +400,14 @@ def test_remove_only_what_was_seen() -> None:
     key."""
     machine = new_state_machine()
     a, b, c = map(encode_key, "abc")
+    # The arguments are key, revision and `last`. With nothing to remove, the result is None. A put returns its
+    # revision.
     assert perform(machine, cmd.Remove(a, 0), cmd.Remove(a, 0, True), put("a", 1), put("b", 2)) == [None, None, 1, 2]
+    # A wrong revision, or a key that is not the last, gives False.
     found = perform(machine, cmd.Remove(a, 0), cmd.Remove(a, 2), cmd.Remove(a, 1, True), cmd.Remove(b, 1, True))
     assert found == [False] * 4 and machine.revision == 2
     assert perform(machine, cmd.Remove(c, 0, True), cmd.Remove(c, 0)) == [False, None]
+    # The right revision removes the key.
     assert perform(machine, cmd.Remove(b, 2, True), put("c", 3), cmd.Remove(a, 1)) == [True, 4, True]
     assert list(machine.items) == ["c"] and machine.revision == 5
 
@@ -418,10 +426,10 @@ def test_clear_is_one_change_and_makes_earlier_rows_void() -> None:
     """`Clear` is one change, and returns the number of keys. Rows recorded before it need not be written."""
     machine = new_state_machine()
     found = apply_batch(machine, batch(1, put("a", 1), put("b", 1), cmd.Clear(), put("b", 2), cmd.Clear(), put("c", 3)))
-    assert found == [1, 2, 2, 4, 1, 6]
+    assert found == [1, 2, 2, 4, 1, 6]  # a put returns its revision
     changes = machine.take_changes()
     assert changes.cleared
-    assert rows_of(changes) == [(4, encode_key("c"), encode(3), 6)]
+    assert rows_of(changes) == [(4, encode_key("c"), encode(3), 6)]  # position, key, value, revision
 
 
 def test_many_keys_are_seen_at_once() -> None:
@@ -527,6 +535,7 @@ def test_snapshot_and_tail_equal_full_replay(history: list[bytes], steps: list[A
         patch.setattr(log, "COMPACT_STEP", 3)
         disk = Disk(directory)
         disk.store.member.set_vote(1, None)
+        # Each step appends some entries, applies all but the last `unapplied`, and may `end` the node.
         for appended, unapplied, end in [*steps, (len(history), 0, Disk.close)]:
             last = disk.log.last_index
             if commands := history[last:][:appended]:

@@ -111,6 +111,8 @@ def test_other_writes_do_not_make_a_read_start_over(name: str, monkeypatch: pyte
     numbers = itertools.count()
 
     def disturbed(method: Any) -> Any:
+        """Wrap a method so that an unrelated key is added before each call."""
+
         def call(*arguments: Any) -> Any:
             perform(machine, cmd.Put(encode_key(f"other {next(numbers)}"), encode(1)))
             return method(*arguments)

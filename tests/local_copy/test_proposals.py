@@ -381,12 +381,14 @@ def test_the_oldest_write_and_the_largest_batch_in_flight_are_reported(p: Proces
     process uses this to tell a slow upload from a dead node. A batch without writes counts from when it was sent.
     """
     assert p.proposals.in_flight() is None
-    oldest = p.count(SMALL_BYTES)
+    oldest = p.count(SMALL_BYTES)  # at the time 100; it fills a batch
     p.now = 101.0
     p.submit(put("k", bytes(1000)), SMALL_BYTES)
     p.now = 102.0
     _, large = p.step()
     assert p.proposals.in_flight() == (100.0, len(large))
+
+    # The oldest write is given up, and its batch is resent empty to a new leader at the time 102.
     p.proposals.give_up(oldest)
     p.leader.connection = 2
     p.step()
@@ -490,7 +492,7 @@ def test_a_process_that_ends_closes_its_session(p: Process, had_value: bool, alw
     if had_value:
         p.count()
         p.settle()
-    p.wake.side_effect = p.settle
+    p.wake.side_effect = p.settle  # waking the node commits what is queued
     p.proposals.close_session(0, always=always)
     assert (not p.machine.sessions) == is_closed
 
@@ -502,13 +504,13 @@ def test_a_process_that_may_have_a_clone_leaves_its_session() -> None:
     p = Process()
     p.proposals.era = lambda: "before"
     first = p.count()
-    p.commit(*p.step())
-    (command,) = p.step()
+    p.commit(*p.step())  # opens the first session
+    (command,) = p.step()  # the first write is now in flight
     p.proposals.era = lambda: "after"
     second = p.count()
     assert p.step() == []
     p.commit(command)
-    p.commit(*p.step())
+    p.commit(*p.step())  # two steps to open the new session
     p.commit(*p.step())
     (next_command,) = p.step()
     assert batch_in(next_command).session != batch_in(command).session
@@ -519,9 +521,9 @@ def test_a_process_that_may_have_a_clone_leaves_its_session() -> None:
 
 
 def test_a_clone_may_share_only_the_writes_from_before_the_session() -> None:
-    """Even if `era` changes all the time, writes that were queued before the session was requested are sent, because a
-    clone would have the same ones. Later writes have to wait.
-    """
+    """A change of `era` means that the process may have been cloned. Even if it changes all the time, writes that were
+    queued before the session was requested are sent, because a clone would have the same ones. Later writes have to
+    wait."""
     p = Process()
     p.proposals.era = object  # another era at each call
     earlier = p.count()
@@ -588,7 +590,8 @@ def test_a_session_that_once_held_a_value_is_closed(p: Process) -> None:
 
 @pytest.mark.parametrize(("has_written", "may_be_cloned"), [(False, False), (True, False), (True, True)])
 def test_closing_leaves_no_session_and_no_write_behind(has_written: bool, may_be_cloned: bool) -> None:
-    """`close_session` opens a new session only if a clone may share the old one, and then closes both."""
+    """`close_session` leaves no session open. It opens a new one only if a clone of the process may share the old one,
+    which a change of `era` signals, and then closes both."""
     p = Process()
     p.proposals.era = lambda: "before"
     if has_written:
@@ -599,6 +602,7 @@ def test_closing_leaves_no_session_and_no_write_behind(has_written: bool, may_be
     applied_index = p.machine.applied_index
 
     def wait(latch: Latch, seconds: float) -> bool:
+        """Run the node instead of blocking."""
         p.settle()
         return latch.is_set
 
@@ -606,6 +610,7 @@ def test_closing_leaves_no_session_and_no_write_behind(has_written: bool, may_be
         p.proposals.close_session(1, always=True)
     assert not p.machine.sessions and not p.proposals.busy
     if not may_be_cloned:
+        # Closing took one log entry, or none if there was no session.
         assert p.machine.applied_index == applied_index + has_written
 
 
@@ -613,6 +618,7 @@ def test_closing_succeeds_if_a_snapshot_hides_its_outcome(p: Process) -> None:
     """`close_session` returns normally if it learns only from the resent write that the session is closed."""
 
     def wait(latch: Latch, seconds: float) -> bool:
+        """Instead of blocking, apply the closing write through a snapshot, which hides its result, and run the node."""
         p.install_snapshot(*p.step())
         p.settle()
         return latch.is_set
@@ -624,20 +630,24 @@ def test_closing_succeeds_if_a_snapshot_hides_its_outcome(p: Process) -> None:
 
 @pytest.mark.parametrize("is_in_flight", [False, True])
 def test_a_clone_shares_only_the_first_batch_of_a_session(is_in_flight: bool) -> None:
-    """After the first batch, even writes from before the session was requested go to a new session. A batch in flight
-    is answered first, also if the process is cloned just while it makes the next batch.
-    """
+    """When `era` changes, the process may have been cloned. Only the first batch may then use the old session, and the
+    second write goes to a new one, although it was queued before. That also holds if the change comes just while the
+    next batch is made."""
     p = Process()
     p.proposals.era = lambda: "before"
     writes = [p.count(SMALL_BYTES), p.count(SMALL_BYTES)]
-    p.commit(*p.step())
+    p.commit(*p.step())  # opens the session
     p.leader.accepts = lambda command: False  # ends the step after the first batch is made
     p.step()
     p.leader.accepts = lambda command: True
+
+    # The era changes now, or after it was read once more.
     eras = iter(["before"] if is_in_flight else [])
     p.proposals.era = lambda: next(eras, "after")
     (command,) = p.step()
     p.commit(command)
+
+    # The first batch is answered, so the process asks for a new session.
     (request,) = p.step() + p.step()
     assert isinstance(cmd.decode_at(0, request), cmd.OpenSession)
     p.commit(request)
@@ -912,6 +922,8 @@ def test_a_write_that_is_sent_while_the_node_stops_is_not_reported_as_unsent(p: 
     """
 
     class Queue(deque[Write]):
+        """Sends a write and stops the node, right after `submit` has queued that write."""
+
         def append(self, write: Write) -> None:
             super().append(write)
             p.step()
@@ -1207,6 +1219,7 @@ def test_every_answer_is_true_whatever_happens_to_the_commands(seed: int) -> Non
     on_the_way: list[bytes] = []
 
     def arriving() -> list[bytes]:
+        """Pick up to two commands in transit, usually the oldest."""
         position = rng.choice([0, 0, rng.randrange(len(on_the_way) + 1)])
         commands = on_the_way[position : position + 2]
         if rng.random() < 0.8:  # otherwise, they arrive again later

@@ -110,7 +110,7 @@ def test_a_read_that_found_no_leader_asks_again(copy: Copy, becomes_leader: bool
     """A read that found no leader asks again after `RETRY_PAUSE`, or at once if this node has become the leader."""
     read = copy.submit()
     copy.step()
-    copy.requests.pop()(None)
+    copy.requests.pop()(None)  # the request for a read index fails
     assert copy.step(last_applied=9) == []
     assert (copy.requests, copy.reads.waiting, copy.reads.next_deadline()) == ([], False, RETRY_PAUSE)
     if becomes_leader:
@@ -120,7 +120,7 @@ def test_a_read_that_found_no_leader_asks_again(copy: Copy, becomes_leader: bool
         assert copy.reads.waiting
     assert copy.step() == []
     assert copy.reads.next_deadline() == inf
-    copy.requests.pop()(9)
+    copy.requests.pop()(9)  # the second request gets the index 9
     assert copy.step() == [read]
 
 

@@ -211,6 +211,7 @@ def test_a_cursor_reads_all_or_raises(script: list[Any], entries: int, most_byte
     `HistoryLost`."""
     world = World(entries, most_bytes, max_clear_events)
     readers: list[Reader] = []
+    # A step applies a batch, installs a snapshot ("jump"), or opens, closes or reads a cursor.
     for name, *rest in script:
         if name == "batch":
             world.batch([world.operation(what) for what in rest[0]])
@@ -316,6 +317,7 @@ def test_watchers_of_other_keys_do_not_slow_down_a_large_removal() -> None:
     world = World(1_000, 1 << 20, 1_000)
     world.batch([put(f"a/{number}", 1) for number in range(100)])
     interests = [*(Interest(prefix=each) for each in ("a", "a/2", "b")), Interest(key=frozenset(("a/1",)))]
+    # The first, second and fourth reader watch keys under "a/".
     readers = [Reader(world, each, 100) for each in (*interests, Interest(key=frozenset(("b",))))]
     assert not any(reader.read() for reader in readers)
     with mock.patch("replidict.local_copy.watch_history.place_of", wraps=place_of) as looked_at:

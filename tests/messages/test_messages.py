@@ -23,6 +23,7 @@ from replidict.messages.peer_messages import AppendEntries, Entry
 def test_entries_that_do_not_follow_are_refused(entries: list[tuple[int, int]]) -> None:
     """Entries that can't be in any leader's log are refused when the message is decoded, so they reach neither log nor
     disk."""
+    # The message is from term 3, and follows entry 7 of term 2. Field 5 has its entries, given here as (index, term).
     fields = msgspec.msgpack.decode(peer_messages.encode(AppendEntries(3, 7, 2, 7, [])))
     fields[5] = [Entry(index, term, cmd.NO_OP) for index, term in entries]
     with pytest.raises(msgspec.ValidationError, match="can't follow"):
@@ -41,7 +42,8 @@ def test_only_writes_and_sessions_may_be_proposed() -> None:
     assert cmd.may_be_proposed(cmd.encode(cmd.OpenSession(b"n")))
     for command in (cmd.Configuration([], []), cmd.Configuration(["x:1"], []), cmd.NoOp()):
         assert not cmd.may_be_proposed(cmd.encode(command))
-    later = [3, 1, 1, 0, [[99, b"k"]]]
+    later = [3, 1, 1, 0, [[99, b"k"]]]  # a batch with an unknown operation
+    # Nothing, a truncated array, that batch, and a batch that is nested very deeply.
     for data in (b"", b"\x93\x02\x03", msgspec.msgpack.encode(later), b"\x95\x03" + b"\x91" * 100_000):
         assert not cmd.may_be_proposed(data)
 

@@ -165,6 +165,7 @@ def test_a_bare_majority_is_not_made_to_depend_on_a_standby():
     """
     members = one_voter_and("n1:1", "n2:1", "n3:1", voter_count=5)
     members = replace(members, voters=frozenset({LEADER, "n1:1", "n2:1"}), learners=frozenset({"n3:1"}))
+    # The voter n2:1 has been silent for 9 seconds. n3:1 is the standby.
     seen = dict.fromkeys(members.all, Observation(up_to_date=True)) | {"n2:1": Observation(9, health=Health(False))}
     assert final_members(members, seen) == members
 
@@ -181,10 +182,12 @@ def test_the_most_recently_forgotten_may_return_and_fit_into_a_message():
     """
     addresses = [f"{number:0100}:7000" for number in range(FORGOTTEN_MAX + 1)]
     before = one_voter_and(*addresses)
+    # All standbys have been silent for more than an hour, so they are removed. The first one is not remembered.
     after = final_members(before, {LEADER: Observation()} | dict.fromkeys(addresses, Observation(3601)))
     assert take_back(after, before.node_ids[addresses[0]], 1) is None
     assert take_back(after, before.node_ids[addresses[1]], 1).members.standbys == {addresses[1]}
 
+    # Build the largest message: the full list of removed members, and a full list of changes.
     change = MemberChange(1, 0.0, "promoted", addresses[0], "x" * 300)
     state = AutopilotState(1, {}, after.autopilot.forgotten, [change] * CHANGES_MAX)
     stored = replace(after, autopilot=state).stored()

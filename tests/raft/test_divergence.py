@@ -32,6 +32,7 @@ def test_an_origin_that_an_earlier_release_has_replaced_stops_nobody(tmp_path, l
     origin accepts that leader's snapshot, and is not marked as diverged.
     """
     with open_rig(tmp_path / "member") as member, open_rig(tmp_path / "leader") as leader:
+        # Both have the origin "first" at level 5. Raising the level to 6 then replaces the leader's origin.
         create_cluster(member, 5, "first", "ab")
         create_cluster(leader, 5, "first", "ab")
         create_cluster(leader, 6, "second", "bc")
@@ -48,6 +49,7 @@ def test_a_second_founding_is_noticed(tmp_path, own_level, level, keys):
     out that the origin was replaced, or because the data differs.
     """
     with open_rig(tmp_path / "member") as member, open_rig(tmp_path / "leader") as leader:
+        # Each cluster has a feature level, an origin, and one key for each letter.
         create_cluster(member, own_level, "first", "ab")
         create_cluster(leader, level, "second", keys)
         with pytest.raises(StorageError, match="another cluster that was created"):

@@ -46,7 +46,7 @@ def test_a_late_report_of_the_proposer_does_not_withdraw_a_newer_proposal():
     """A node that has accepted proposal 2 keeps its promise when the proposer reports that proposal 1 is withdrawn."""
     node = newcomer()
     run_round(node, ["b:1"], {})
-    node.answer(FOUNDING)
+    node.answer(FOUNDING)  # it accepts proposal 2 of `b`
     run_round(node, ["b:1"], {"b:1": NodeReport("b", "b:1", "", withdrawn=1)})
     assert (node.report().promises.given, node.waiting_for) == ([FOUNDING], "b:1 to finish creating the cluster")
 
@@ -72,10 +72,10 @@ def test_a_second_cluster_still_counts_while_it_is_listed_but_silent():
     silent address is no longer listed.
     """
     node = newcomer()
-    first = {"b:1": NodeReport("b", "b:1", "one")}
+    first = {"b:1": NodeReport("b", "b:1", "one")}  # b:1 is a member of the cluster "one"
     run_round(node, ["b:1", "c:1"], first | {"c:1": NodeReport("c", "c:1", "two")})
     assert len(run_round(node, ["b:1", "c:1"], first)) == 1 and node.in_conflict  # it only asks, and doesn't join
-    assert run_round(node, ["b:1"], first)[-1] == ("b:1", "one")
+    assert run_round(node, ["b:1"], first)[-1] == ("b:1", "one")  # it asks b:1 to let it join
 
 
 def test_a_second_cluster_that_stays_silent_stops_counting():
@@ -83,9 +83,10 @@ def test_a_second_cluster_that_stays_silent_stops_counting():
     `SILENT_ROUNDS` rounds.
     """
     node = newcomer()
-    first = {"b:1": NodeReport("b", "b:1", "one")}
-    run_round(node, ["b:1", "c:1"], first | {"c:1": NodeReport("c", "c:1", "two")})
+    first = {"b:1": NodeReport("b", "b:1", "one")}  # b:1 is a member of the cluster "one"
+    run_round(node, ["b:1", "c:1"], first | {"c:1": NodeReport("c", "c:1", "two")})  # c:1 answers only this once
     last_steps = [run_round(node, ["b:1", "c:1"], first)[-1] for _ in range(SILENT_ROUNDS + 1)]
+    # A round ends with a question to both, until the node asks b:1 to let it join "one".
     assert last_steps == [*[Ask(["b:1", "c:1"])] * SILENT_ROUNDS, ("b:1", "one")]
 
 
@@ -135,5 +136,7 @@ def test_a_node_leaves_the_founding_to_better_ones_but_not_for_ever():
     rounds, it makes a proposal itself.
     """
     node = newcomer()
+    # The zone and priority of three other nodes. This node, "a", has a lower priority.
     places = dict.fromkeys("bcd", ("", 2))
+    # Each call runs one round, and returns the ids of the founders that the node proposes, if any.
     assert [proposed_founders(node, places) for _ in range(DEFERRED_ROUNDS + 1)] == [None] * DEFERRED_ROUNDS + ["abc"]

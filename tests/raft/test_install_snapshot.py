@@ -445,11 +445,12 @@ def test_a_snapshot_that_is_damaged_on_the_leaders_disk_is_replaced(
 
 @pytest.mark.parametrize("when", ["written", "checked", "installed"])
 def test_no_descriptor_left(source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, when: str) -> None:
-    """A follower that has no file descriptor left to write, check or install a snapshot goes on, and asks for it again
-    later."""
+    """If a follower runs out of file descriptors while it writes, checks or installs a snapshot, it keeps running, and
+    asks for the snapshot again later."""
     monkeypatch.setattr(install_snapshot, "RETRY_PAUSE", 0.2)
 
     def load(path: Path, *rest: Any) -> Any:
+        """Replace `snapshot.load`, which checks the received file."""
         with no_descriptor_left() if when == "checked" else nullcontext():
             return real_load(path, *rest)
 
@@ -467,12 +468,15 @@ def test_no_descriptor_left(source: Source, tmp_path: Path, monkeypatch: pytest.
                 for chunk in chunks[:-1]:
                     node.receive(chunk)
                 node.engine.on_message("b:1", chunks[-1])
+            # The check has failed unless the shortage is meant for the installation, which is in the next step.
             incoming = node.engine.snapshots._incoming
             assert incoming is not None and incoming.checking is not None
             assert (incoming.checking.exception() is None) == (when == "installed")
             node.sent.clear()
             with no_descriptor_left():
                 node.node.step()
+
+        # Descriptors are available again, and the follower asks for the snapshot from its beginning.
         answer = node.settle()
         assert (answer.installed, answer.offset) == (False, 0)
         assert node.get(source.chunks()).installed
@@ -569,6 +573,7 @@ def test_a_snapshot_commits_the_entries_that_the_log_has(source: Source, tmp_pat
     entries = [Entry(index, 1, NO_OP) for index in range(1, last + 2)]
     with follower(tmp_path / "f") as node:
         node.engine.on_message("b:1", AppendEntries(1, 0, 0, 0, entries))
+        # The first chunk of the later snapshot arrives, and then that of the earlier one.
         for number in (1, 0):
             node.engine.on_message("b:1", source.chunks(number)[0])
             assert node.engine.state.commit_index == last
@@ -582,10 +587,12 @@ def test_what_the_log_has_acknowledged_is_written_before_a_snapshot_replaces_it(
         *first_chunks, last_chunk = source.chunks()
         for chunk in first_chunks:
             node.receive(chunk)
+        # The last chunk arrives twice, and then an entry, before the node takes a step.
         for message in (last_chunk, last_chunk, AppendEntries(1, 0, 0, 0, [Entry(1, 1, NO_OP)])):
             node.engine.on_message("b:1", message)
         node.sent.clear()
         wait_until(lambda: node.engine.snapshots.tick() or node.content, "the snapshot is installed")
+        # So far, only the entry is acknowledged.
         assert [type(message) for message in node.sent if isinstance(message, AppendReply | SnapshotReply)] == [
             AppendReply
         ]
@@ -601,11 +608,12 @@ def test_a_complete_snapshot_is_answered_even_if_the_log_overtakes_it(source: So
         *first_chunks, last_chunk = source.chunks()
         for chunk in first_chunks:
             node.receive(chunk)
+        # The last chunk starts the check. Then the log brings and commits the same entries.
         for message in (last_chunk, AppendEntries(1, 0, 0, last, entries)):
             node.engine.on_message("b:1", message)
         node.engine.replicate()
         node.sent.clear()
-        with patch.object(Call, "done", return_value=False):
+        with patch.object(Call, "done", return_value=False):  # as if the check were still running
             node.engine.snapshots.tick()
         assert node.engine.snapshots.under_way
         assert node.settle().installed
@@ -634,6 +642,7 @@ def test_old_history_gives_way_to_a_snapshot(source: Source, tmp_path: Path, mon
     with follower(tmp_path / "f") as node:
 
         def delete_history(needed: int = 0) -> float:
+            """Replace `Store.measure`. If it is asked for enough room, the disk is no longer full."""
             if needed >= source.made[0].size:
                 monkeypatch.undo()
             return 0.0
@@ -641,7 +650,7 @@ def test_old_history_gives_way_to_a_snapshot(source: Source, tmp_path: Path, mon
         monkeypatch.setattr(install_snapshot, "spare_reserve", no_room)
         monkeypatch.setattr(node.engine.store, "measure", delete_history)
         (answer,) = replies(node.receive(source.chunks()[0]))
-        assert answer.offset == CHUNK
+        assert answer.offset == CHUNK  # the first chunk is accepted
 
 
 @pytest.mark.parametrize("failure", ["write", "open", "memory"])
@@ -693,12 +702,14 @@ def test_a_follower_catches_up_under_load(silent: float) -> None:
         numbers = count()
 
         def write_for(seconds: float, until: Callable[[], bool] = lambda: False) -> None:
+            """Write 200 times per second, for this long or until the condition is true."""
             end = cluster.loop.now + seconds
             while cluster.loop.now < end and not until():
                 number = next(numbers)
                 write(leader, number, "x" * 300, key=f"key {number % 200}")
                 cluster.loop.run_until(cluster.loop.now + 0.005)
 
+        # The follower misses more entries than the leader retains.
         follower.crash()
         write_for(2)
         cluster.network.delay = (0.01, 0.011)
@@ -716,6 +727,8 @@ def test_a_follower_catches_up_under_load(silent: float) -> None:
         write_for(silent)
         cluster.network.unblock(to_leader)
         write_for(6)
+
+        # One snapshot was enough, and the leader's log shrinks again.
         assert follower_engine.snapshots.installed == 1
         assert leader_engine.state.last_applied - follower_engine.state.last_applied < 20
         write_for(2, lambda: len(leader_engine.log) < 50)  # the log is compacted in steps

@@ -55,6 +55,7 @@ def test_evidence(seen: Seen, dead: bool) -> None:
     """The leader's process has ended if it closed its connection and a later one was refused, unless it may hold a
     lease. Only then does a follower act before the election timeout."""
     with a_node("11", term=5) as a:
+        # The node follows `b`, and then sees these events on its connections to `b` and `c`.
         see(a, "led by b", *seen)
         term = a.state.term
         assert a.elections.leader_is_alive() != dead
@@ -74,14 +75,15 @@ def test_who_is_probed(seen: str, probed: list[str]) -> None:
 @pytest.mark.parametrize("pre", [True, False])
 @pytest.mark.parametrize(("seen", "granted"), [((), False), (("closed b",), False), (("closed b", "refused b"), True)])
 def test_a_voter_grants_what_it_has_seen_itself(seen: Seen, granted: bool, pre: bool) -> None:
-    """If a candidate asks before the election timeout, only a voter that has seen the leader's crash itself grants the
-    vote or pre-vote."""
+    """If a candidate asks before the election timeout, a voter grants the vote or pre-vote only if it has seen the
+    crash of the leader `b` itself: `b` has closed its connection, and then refused a new one."""
     with a_node("11", term=5) as a:
-        see(a, "led by b", *seen)
-        asked = 7  # the term of the election; the voter is in term 6
-        request = RequestVote(asked - pre, 2, 1, pre)
+        see(a, "led by b", *seen)  # following `b` raises the voter's term to 6
+        election_term = 7
+        # A pre-vote carries the term before the election. Both logs end at index 2 in term 1.
+        request = RequestVote(election_term - pre, 2, 1, pre)
         (reply,) = a.receive(a.elections.on_request_vote, "c", request)
-        assert isinstance(reply, VoteReply) and (reply.granted, reply.asked) == (granted, asked)
+        assert isinstance(reply, VoteReply) and (reply.granted, reply.asked) == (granted, election_term)
         assert a.state.term == (7 if granted and not pre else 6)
 
 
@@ -89,11 +91,15 @@ def test_who_has_promised_a_vote_lets_the_other_stand_first() -> None:
     """A node that has granted a pre-vote waits before it becomes a candidate. Otherwise two nodes that saw the same
     crash could split the votes."""
     with a_node("11", term=5) as a:
-        see(a, "led by b", "closed b", "refused b")
-        a.receive(a.elections.on_request_vote, "c", RequestVote(6, 2, 1, True))
+        see(a, "led by b", "closed b", "refused b")  # `b` leads term 6, and crashes
+        a.receive(a.elections.on_request_vote, "c", RequestVote(6, 2, 1, True))  # `c` asks for a pre-vote
+
+        # One heartbeat later, the node has only granted that pre-vote, for term 7.
         a.now += OPTIONS.heartbeat
         a.elections.tick()
         assert a.sent_to("c") == [VoteReply(6, True, True, 7)]
+
+        # After another one, it asks for pre-votes itself.
         a.now += OPTIONS.heartbeat
         a.elections.tick()
         assert a.sent_to("c")[1:] == [RequestVote(6, 2, 1, True)]
@@ -133,8 +139,9 @@ def test_a_crash_is_acted_on_once() -> None:
     """The address of a crashed leader keeps refusing connections. That doesn't interrupt the election of its
     successor."""
     with a_node("11", term=5) as a:
-        see(a, "led by b", "closed b", "refused b")
+        see(a, "led by b", "closed b", "refused b")  # `b` leads term 6, and crashes
         a.now += OPTIONS.heartbeat
-        a.elections.tick()
+        a.elections.tick()  # the node asks for pre-votes
         see(a, "refused b")
+        # The pre-vote of `c` still counts, so the node asks for real votes in term 7.
         assert a.receive(a.elections.on_vote_reply, "c", VoteReply(6, True, True, 7)) == [RequestVote(7, 2, 1)]

@@ -86,10 +86,13 @@ def test_what_matched_the_last_leader_is_not_committed_for_the_next() -> None:
     differ from the new leader's, so only entries that the new leader has compared are committed.
     """
     with a_node("11") as a:
+        # `b` leads term 2, and sends the entries 3 and 4. Then `c` leads term 3, and has committed up to 4.
         a.receive(a.follower.on_append_entries, "b", appended(2, "1122", 2))
         a.elections.follow(a.peer("c"), 3)
         a.receive(a.follower.on_commit_to, "c", CommitTo(3, 4))
         assert a.state.commit_index == 0
+
+        # A heartbeat of `c` shows that the logs match up to entry 2.
         a.receive(a.follower.on_append_entries, "c", appended(3, "11", 2, commit=4))
         assert a.state.commit_index == 2
 
@@ -97,6 +100,7 @@ def test_what_matched_the_last_leader_is_not_committed_for_the_next() -> None:
 @pytest.mark.parametrize("after", [0, 1, 3])
 def test_entries_that_were_compacted_are_skipped(after: int) -> None:
     """A late message may begin with entries that the follower has applied and deleted. Only the rest is appended."""
+    # Each digit is the term of one entry. The message has the entries of "11222" that follow index `after`.
     with a_node("1122", committed=3) as a:
         a.state.log.compact(3, term=2)
         (reply,) = a.receive(a.follower.on_append_entries, "b", appended(2, "11222", after))
@@ -117,6 +121,7 @@ def test_what_is_committed_is_not_cut_off() -> None:
 def test_a_heartbeat_that_contradicts_a_committed_entry_stops_the_node(compacted: bool) -> None:
     """If the entry that a heartbeat names differs from a committed one, data was lost, and the node stops. That also
     holds for the last entry that the node has deleted, whose term it still knows."""
+    # Each digit is the term of one entry. The heartbeat says that entry 3 has term 3, but here it has term 2.
     with a_node("1122", committed=3) as a:
         if compacted:
             a.state.log.compact(3, term=2)
@@ -175,6 +180,7 @@ def test_a_follower_that_lost_what_it_acknowledged_gets_it_again(caplog: pytest.
     leader is still the same, and the leader logs that."""
     with a_node(FIGURE_7, term=7) as leader:
         leader.lead()
+        # The follower first has the log of figure 7 in the Raft paper, and then restarts with only 4 entries.
         for log in (FIGURE_7, FIGURE_7[:4]):
             leader.peer("b").reconnected()
             with a_node(log, term=8) as follower:
@@ -235,7 +241,8 @@ def test_an_acknowledgement_of_what_there_is_not_stops_the_leader() -> None:
 )
 def test_commit_rule(log: str, durable: int, match: dict[str, int], committed: int) -> None:
     """When an entry of the leader's own term is on the disks of a majority, it is committed, with all before it
-    (5.4.2)."""
+    (5.4.2). The leader's own entry has index 3. Its disk has the log up to `durable`, and `match` says how far each
+    follower has it."""
     with a_node(log, voters="abcde") as a:
         a.lead()
         if durable == 3:
@@ -266,14 +273,17 @@ def test_a_leader_does_not_count_acknowledgements_from_its_previous_term() -> No
     entries meanwhile, so the same indices now stand for other entries (figure 2).
     """
     with a_node("1", voters="abcde") as a:
-        a.lead()
+        a.lead()  # term 2
         for _ in range(3):
             a.log.append(cmd.NO_OP)
-        a.receive(a.replication.on_append_reply, "b", AppendReply(2, True, 5))
+        a.receive(a.replication.on_append_reply, "b", AppendReply(2, True, 5))  # `b` has all 5 entries
+
+        # `c` leads term 3, and replaces all but the first entry. Then this node leads term 4.
         a.receive(a.follower.on_append_entries, "c", appended(3, "13", 1))
         a.lead()
-        assert a.terms == "134"
+        assert a.terms == "134"  # the term of each entry
         assert a.peer("b").progress.match_index == 0
+        # With the old acknowledgement of `b`, this one would make a majority for entry 3.
         a.receive(a.replication.on_append_reply, "c", AppendReply(4, True, 3))
         a.replication.advance_commit_index()
         assert a.state.commit_index == 0
@@ -359,6 +369,7 @@ def test_after_a_slow_step_writes_go_before_the_commit_index() -> None:
         a.network.sent.clear()
         a.receive(a.replication.on_append_reply, "b", AppendReply(2, True, 2))
         a.replication.advance_commit_index()
+        # Entry 2 is now committed. The second step comes late, as after slow work, and only the third sends the index.
         for seconds, expected in [(0, []), (10 * COMMIT_DELAY, []), (COMMIT_DELAY, [CommitTo(2, 2)])]:
             a.now += seconds
             a.replication.send_commit_index()

@@ -145,6 +145,7 @@ def test_a_learner_becomes_a_voter(voter: bool, behind: int, heard: bool, rounds
     write."""
 
     def commit() -> int:
+        """Append, commit and apply one entry. Returns its index."""
         a.log.append(cmd.NO_OP)
         a.outbox.commit_and_send()
         a.acknowledge(b=a.state.log.last_index)
@@ -153,6 +154,7 @@ def test_a_learner_becomes_a_voter(voter: bool, behind: int, heard: bool, rounds
         return a.state.commit_index
 
     def tick_with_replies() -> None:
+        """Let the leader consider promotions, just after it has heard from all peers."""
         for peer in a.state.peers.values():
             peer.heard_at = a.now
         a.reconfiguration.tick()
@@ -165,6 +167,7 @@ def test_a_learner_becomes_a_voter(voter: bool, behind: int, heard: bool, rounds
         tick_with_replies()
         for timeouts in rounds:
             a.now += timeouts * TIMEOUT
+            # The learner has all but `behind` of the entries that were committed when this round began.
             a.acknowledge(d=committed - behind)
             committed = commit()
             tick_with_replies()
@@ -248,8 +251,9 @@ def verdicts(replies: list[tuple[str, str]]) -> list[str]:
 
 
 def test_the_leader_makes_the_change_that_a_follower_asks_for() -> None:
-    """It answers once the change is committed."""
+    """If a follower asks for a membership change, the leader makes it, and answers once it is committed."""
     with a_leader() as a:
+        # The request is from term 2, and has the id 7.
         assert a.receive(a.reconfiguration.on_change_request, "b", ChangeRequest(2, 7, RemoveMember("c:1"))) == []
         commit_all(a)
         a.reconfiguration.settle()
@@ -257,7 +261,8 @@ def test_the_leader_makes_the_change_that_a_follower_asks_for() -> None:
 
 
 def test_a_change_of_an_earlier_term_is_lost_even_if_its_leader_is_elected_again() -> None:
-    """The caller isn't kept waiting for an entry that another leader may have removed in between."""
+    """A pending change is reported as lost if its leader was deposed, even if that node is elected again. Another
+    leader may have removed the entry in between."""
     with a_leader() as a:
         replies = ask(a, AddMember("d:1", True))
         a.elections.see_term(3)
@@ -282,7 +287,8 @@ def test_the_only_voter_can_neither_leave_nor_hand_over(change: Change) -> None:
     ],
 )
 def test_a_leader_hands_over_only_to_a_connected_voter(change: Change, why: str) -> None:
-    """A connected learner is no successor. The caller is told to ask again later."""
+    """If only a learner is connected, the leader refuses to hand over or to remove itself, and tells the caller to ask
+    again later."""
     with a_leader() as a:
         add_learner(a, "d", 3)
         a.peer("b").on_disconnected()
@@ -292,8 +298,8 @@ def test_a_leader_hands_over_only_to_a_connected_voter(change: Change, why: str)
 
 @pytest.mark.parametrize("trouble", ["disconnected", "silent", "has never answered"])
 def test_a_voter_in_trouble_is_not_counted_on_for_the_next_majority(trouble: str) -> None:
-    """Neither a request nor the leader itself removes `b` if the majority would then depend on `c`. A learner can still
-    be removed."""
+    """If the voter `c` is in trouble, neither a request nor the leader itself removes the voter `b`, because the
+    majority would then depend on `c`. The learner `d` can still be removed."""
     with a_leader(away="c" if trouble == "has never answered" else "") as a:
         add_learner(a, "d", 3)
         a.peer("c").connected = trouble != "disconnected"
@@ -303,7 +309,7 @@ def test_a_voter_in_trouble_is_not_counted_on_for_the_next_majority(trouble: str
         assert verdicts(ask(a, RemoveMember("b:1"))) == ["later"]
         assert not a.reconfiguration.try_change(a.state.members.without("b:1"))
         a.peer("b").on_disconnected()
-        assert ask(a, RemoveMember("d:1")) == []
+        assert ask(a, RemoveMember("d:1")) == []  # accepted, and answered after the commit
 
 
 def test_the_leaders_own_changes_are_made_one_at_a_time() -> None:
@@ -322,7 +328,8 @@ def test_the_leaders_own_changes_are_made_one_at_a_time() -> None:
 
 
 def test_a_peer_without_entries_or_in_the_middle_of_a_snapshot_is_not_up_to_date() -> None:
-    """That holds even while a new leader doesn't know of any committed entry that the peer could lack."""
+    """A peer isn't up to date if it has no entries (`b`) or is receiving a snapshot (`c`), even while a new leader
+    knows of no committed entry that the peer could lack."""
     with a_leader(voters="abcd", committed=False) as a:
         for name, match_index in {"b": 0, "c": 2, "d": 2}.items():
             a.replication.on_append_reply(a.peer(name), AppendReply(2, True, match_index, round=1))
@@ -354,7 +361,8 @@ def test_the_leader_reports_each_members_progress() -> None:
 
 
 def test_a_new_configuration_has_all_ids_that_the_leader_knows() -> None:
-    """Those are its own, the ones in the previous configuration, the ones that it has seen, and the newcomer's."""
+    """A new configuration has the leader's own node id, those of the previous configuration, those that the leader has
+    seen on connections, and the newcomer's. If they conflict, the previous configuration wins."""
     with a_leader() as a:
         member = a.state.store.member
         member.set_first_seen({"b:1": "id-b", "c:1": "an earlier c"})
@@ -382,8 +390,8 @@ def test_a_member_that_has_moved_keeps_its_name(change: AddMember, answers: list
 
 
 def test_a_member_is_recognized_in_another_spelling() -> None:
-    """It is not added a second time, which would give it two votes. A member from release 0.2.0, whose address is not
-    normalized, can be removed by the normalized address."""
+    """A member is not added again under another spelling of its address, which would give it two votes. A member from
+    release 0.2.0, whose address is not normalized, can be removed by the normalized address."""
     with a_leader() as a:
         configure(a, learners=frozenset({"localhost:7", "Old:7"}))
         assert verdicts(ask(a, AddMember("127.0.0.1:7", True))) == ["never"]
@@ -392,8 +400,10 @@ def test_a_member_is_recognized_in_another_spelling() -> None:
 
 
 def test_a_learner_that_an_operator_has_added_can_join_and_change_its_mind() -> None:
-    """The first node that joins at its address gives it an id. It can later give up its claim to a vote."""
+    """If an operator has added a learner by its address, the first node that joins there gives it an id. That node can
+    later ask not to become a voter."""
     with a_leader() as a:
+        # The arguments are the address, whether it is to become a voter, and the node's id.
         for change in (AddMember("d:1", True), AddMember("d:1", True, "id-d"), AddMember("d:1", False, "id-d")):
             assert ask(a, change) == []
             assert a.state.members.node_ids.get("d:1") == change.node_id
@@ -408,7 +418,9 @@ def test_a_learner_that_an_operator_has_added_can_join_and_change_its_mind() -> 
 def test_a_member_with_a_new_disk_is_replaced_only_with_discover(
     autopilot: AutopilotState | None, voter_count: int, verdict: str
 ) -> None:
-    """Both the cluster and the node must use `discover`. Otherwise an operator has to remove the member first."""
+    """If a node with a new id asks to join at a member's address, it is told to ask again later only if both it and the
+    cluster use `discover`. Otherwise it is refused, and an operator has to remove the member first. `autopilot=None`
+    and `voter_count=0` mean no `discover`."""
     with a_leader() as a:
         configure(a, node_ids={"c:1": "id-c"}, autopilot=autopilot)
         assert verdicts(ask(a, AddMember("c:1", True, "id-x", voter_count))) == [verdict]
@@ -432,11 +444,11 @@ FORGOTTEN = AutopilotState(3, forgotten=[Forgotten("f:1", "id-f", False), Forgot
 def test_a_newcomer_shares_no_name_or_id_with_a_forgotten_member(
     level: int, change: AddMember, node_id: str | None, forgotten: list[str]
 ) -> None:
-    """A forgotten member that is added again keeps its id. If another node takes its name, it is renamed so that it can
-    still come back, provided that all releases in the cluster know such names."""
+    """A member that was removed for silence (a forgotten one) keeps its id if it is added again. If another node takes
+    its name, it is renamed so that it can still come back, provided that the feature level allows such names."""
     with a_leader() as a:
         a.state.store.file.format.upgrade_to(level)
-        configure(a, autopilot=FORGOTTEN)
+        configure(a, autopilot=FORGOTTEN)  # f:1 and g:1 are forgotten, with the ids id-f and id-g
         ask(a, change)
         members = a.state.members
         assert members.standbys == {change.address} and members.node_ids.get(change.address) == node_id
@@ -472,7 +484,9 @@ def test_a_forgotten_member_can_be_removed_for_good() -> None:
 def test_no_voter_is_removed_while_a_standby_is_about_to_fill_a_vacancy(
     voter_count: int, is_closing: bool, change: RemoveMember, answers: list[str]
 ) -> None:
-    """The cluster has three voters and the standby `d`. A forced removal, or that of a standby, doesn't wait."""
+    """If more voters are wanted than the three that exist, and the standby `d` can fill the vacancy, removing a voter
+    is answered with "later". Forcing the removal, or removing the standby, is accepted. An accepted change has no
+    answer yet."""
     with a_leader() as a:
         configure(a, autopilot=AutopilotState(voter_count))
         add_learner(a, "d", 3)
@@ -494,14 +508,16 @@ def test_no_voter_is_removed_while_a_standby_is_about_to_fill_a_vacancy(
 def test_a_transfer_is_answered_once_when_it_ends(
     target: str | None, is_deposed: bool, answer: tuple[str, str]
 ) -> None:
-    """A caller that has named the successor must ask again, because the old leader doesn't know who has won. No member
-    is added during a transfer."""
+    """A leadership transfer is answered once, when the leader is deposed or the time is up. A caller that has named the
+    successor must ask again, because the old leader doesn't know who has won. No member is added during a transfer."""
     with a_leader() as a:
         replies = ask(a, TransferTo(target))
         a.transfer.tick()
         a.reconfiguration.settle()
         assert replies == []
         assert ask(a, AddMember("d:1", True)) == [("later", "the leader is handing over")]
+
+        # End the transfer.
         if is_deposed:
             a.elections.see_term(3)
         else:
@@ -514,7 +530,8 @@ def test_a_transfer_is_answered_once_when_it_ends(
 
 @pytest.mark.parametrize("end", ["timeout", "target removed", "deposed"])
 def test_held_commands_are_appended_once_if_a_transfer_fails(end: str) -> None:
-    """A node that no longer leads drops them instead. A later transfer doesn't append them again."""
+    """Commands that are held back during a leadership transfer are appended if the transfer fails, or dropped if the
+    node no longer leads. A later transfer doesn't append them again."""
     with a_leader() as a:
         a.transfer.begin("b:1")
         a.transfer.hold(cmd.NO_OP)
@@ -526,14 +543,18 @@ def test_held_commands_are_appended_once_if_a_transfer_fails(end: str) -> None:
             a.elections.see_term(3)
         a.transfer.tick()
         assert a.transfer.target is None and a.network.sent == []
+
+        # A second transfer times out.
         a.transfer.begin("c:1")
         a.now += TIMEOUT
         a.transfer.tick()
+        # Each digit is the term of one log entry. The log was "112" at the start.
         assert a.terms == ("112" if end == "deposed" else "1122")
 
 
 def test_a_transfer_can_be_given_more_time() -> None:
-    """The target is then still told to start its election after an election timeout."""
+    """If a leadership transfer is extended, its target is still told to start an election after the usual time limit of
+    one election timeout."""
     with a_leader() as a:
         a.transfer.begin("b:1")
         a.transfer.extend(TIMEOUT)
@@ -566,14 +587,19 @@ def test_a_higher_priority_counts_only_if_the_voter_is_up_to_date(
 def test_configurations_in_a_log() -> None:
     """The last configuration in the log is in force. Members that it removes are still heard until it is committed. If
     it is truncated, the previous one is in force again."""
+    # The arguments are the log index, the voters and the learners. Entry 3 adds `d`, and entry 5 removes `c`.
     configurations = Configurations(
         members(0, "abc"), [entry(3, "abc", "d"), Entry(4, 1, cmd.NO_OP), entry(5, "ab", "d")]
     )
     assert configurations.current == members(5, "ab", "d")
     assert configurations.addresses == {"a:1", "b:1", "c:1", "d:1"}
     assert configurations.committed(4) == members(3, "abc", "d")
+
+    # `cut` truncates from an index on, and returns whether that drops a configuration.
     assert configurations.cut(5) and configurations.current == members(3, "abc", "d")
     assert not configurations.cut(4)
+
+    # `applied` returns the configuration that has been newly applied, if any.
     assert configurations.applied(2) is None
     assert configurations.applied(4) == members(3, "abc", "d")
     assert configurations.addresses == {"a:1", "b:1", "c:1", "d:1"}
@@ -583,6 +609,7 @@ def test_configurations_in_a_log() -> None:
 def test_a_committed_configuration_is_adopted() -> None:
     """A configuration that other nodes know to be committed is adopted, if it is later than the last one that this node
     knows to be committed."""
+    # Each configuration is given by its log index and its voters. This node's commit index is 4.
     configurations = Configurations(members(3, "abc"), [entry(5, "abcd"), entry(9, "abcde")])
     assert not configurations.adopt(members(2, "ab"), 4)
     assert configurations.adopt(members(7, "bcd"), 4)
@@ -590,8 +617,9 @@ def test_a_committed_configuration_is_adopted() -> None:
 
 
 def test_an_adopted_configuration_is_in_force_for_good() -> None:
-    """It counts as new only once: not when it is reported again, and not when its own entry arrives or is applied. A
-    truncation of the log doesn't undo it."""
+    """A committed configuration that was adopted from another node counts as new only once: not when it is reported
+    again, and not when its own entry arrives or is applied. Truncating the log doesn't undo it."""
+    # Each configuration is given by its log index and its voters. This node's commit index is 4.
     adopted = members(7, "bcd")
     configurations = Configurations(members(3, "abc"), [entry(5, "abcd")])
     assert configurations.adopt(adopted, 4) and configurations.current == adopted
@@ -624,8 +652,10 @@ def test_a_configuration_is_the_same_in_the_log_and_on_disk() -> None:
 def test_a_name_belongs_to_the_node_that_had_it_last() -> None:
     """A node whose removal is not applied yet is still known by its name, unless another node has been given it."""
     first = replace(members(3, "abc"), node_ids={"b:1": "id-b", "c:1": "id-c"})
-    configurations = Configurations(first, [entry(4, "ab")])
+    configurations = Configurations(first, [entry(4, "ab")])  # entry 4 removes `c`
     assert (configurations.name_of("id-c"), configurations.identity("c:1")) == ("c:1", "id-c")
+
+    # Entry 5 adds a learner with the same name and another id.
     last = replace(members(5, "ab", "c"), node_ids={"c:1": "id-x"})
     configurations.note([Entry(5, 1, cmd.encode(last.configuration()))])
     assert [configurations.name_of(node_id) for node_id in ("id-c", "id-x", "id-y")] == [None, "c:1", None]

@@ -182,13 +182,15 @@ def test_confirm_leader(term: int, answered: LeaderConfirmed, leader: str | None
     ],
 )
 def test_lease(after: float, shortest: float | None, transfer: bool, answers: Answers) -> None:
-    """For a while after a majority has answered, the leader answers reads without a round (6.4.1)."""
+    """For a while after a majority has answered, the leader answers a read at once, with its commit index 3 (6.4.1).
+    `after` is the time since then, and `shortest` is the election timeout of `c`, both in the leader's election
+    timeouts."""
     with a_node("11") as a:
         make_leader(a)
         a.peer("c").election_timeout = (shortest or 0.0) * TIMEOUT
         a.peer("c").connections = int(shortest is not None)
         read(a)
-        a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))  # `b` confirms round 1 of term 2
         if transfer:
             assert a.transfer.begin("b:1")
             a.transfer.tick()
@@ -262,6 +264,7 @@ def test_the_only_voter_needs_no_confirmation() -> None:
     """The only voter gives a read its index at once. When it has applied all committed entries, its copy is current
     for as long as it stays the only voter."""
     with a_leader(voters="a") as a:
+        # Entry 3 is committed, but not applied yet.
         a.state.last_applied = 2
         assert read(a) == [3]
         a.state.last_applied = 3
@@ -275,11 +278,11 @@ def test_new_reads_do_not_prolong_the_wait_for_a_silent_follower() -> None:
     with a_leader() as a:
         a.read_index.end_lease()
         read(a)
-        a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))  # from now on, `b` is asked first
         for _ in range(3):
             read(a)
             a.now += 0.6 * ASK_ALL_AFTER
-        assert a.sent_to("c") == [ConfirmLeader(2, 4)]
+        assert a.sent_to("c") == [ConfirmLeader(2, 4)]  # term 2, round 4: the round of the last read
 
 
 def test_a_lost_round_is_repeated_after_an_earlier_one_is_confirmed() -> None:
@@ -367,14 +370,16 @@ def test_heartbeats_keep_the_leader_fresh() -> None:
 
 @pytest.mark.parametrize(("log", "acknowledged", "told"), [("11", 3, True), ("11", 2, False)])
 def test_transfer(log: str, acknowledged: int, told: bool) -> None:
-    """The new leader is told to start an election once it has the whole log. Commands that arrive meanwhile wait, and
-    are appended if nobody has taken over within an election timeout (3.10)."""
+    """The leader tells its successor to start an election once that node has the whole log, which ends at index 3.
+    Commands that arrive meanwhile wait, and are appended if nobody has taken over within an election timeout (3.10)."""
     with a_node(log) as a:
         make_leader(a, committed=False)
         a.acknowledge(c=acknowledged)
         assert a.transfer.begin() and a.transfer.target
         a.transfer.tick()
         assert (TimeoutNow(2) in a.sent_to("c")) == told
+
+        # A command waits until the transfer times out.
         a.transfer.hold(b"a command")
         a.now += 0.99 * TIMEOUT
         a.transfer.tick()
@@ -429,6 +434,7 @@ def test_a_question_is_an_answer(voters: str, term: int, answered: bool) -> None
     """
     with a_node("11", voters=voters) as a:
         make_leader(a)
+        # The leader is in term 2, and its commit index is 3. The request has the id 7.
         replies = a.receive(a.read_index.on_read_index_request, "b", ReadIndexRequest(term, 7))
         assert replies == ([ReadIndexReply(2, 7, 3)] if answered else [])
 
@@ -453,10 +459,13 @@ def test_the_answer_goes_back_by_its_connection() -> None:
     later."""
     with a_node("11", voters="abcde") as a:
         make_leader(a)
+        # `b` sends the requests 1 and 2, and `c` sends request 3.
         for number, name in enumerate("bbc", 1):
             a.receive(a.read_index.on_read_index_request, name, ReadIndexRequest(2, number))
         a.peer("c").connections += 1  # c reconnects, so it gets no answer
         a.read_index.tick()
+
+        # `d` and `b` confirm the leader, but its send queue is full when it can answer.
         a.receive(a.read_index.on_leader_confirmed, "d", LeaderConfirmed(2, 1))
         a.network.sent.clear()
         a.network.full = True
@@ -465,6 +474,7 @@ def test_the_answer_goes_back_by_its_connection() -> None:
         assert a.network.sent == []
         a.network.full = False
         a.outbox.retry_answers()
+        # Each reply has the term, the request's id and the read index.
         assert a.network.sent == [("b", ReadIndexReply(2, 1, 3)), ("b", ReadIndexReply(2, 2, 3))]
 
 
@@ -546,6 +556,8 @@ def test_a_new_leader_does_not_make_a_copy_stale() -> None:
     with a_node("11", committed=2) as a:
         a.now = 2.0
         a.state.last_applied = 2
+        # The first leader vouches for the copy as of the follower's time 1.0 (`echo`). The second has not been
+        # confirmed by a majority yet, so its `age` is infinite.
         a.receive(a.follower.on_append_entries, "b", AppendEntries(1, 2, 1, 2, [], echo=1.0, age=0.0))
         a.receive(a.follower.on_append_entries, "c", AppendEntries(2, 2, 1, 2, [], echo=1.5, age=inf))
         a.read_index.tick()
@@ -572,11 +584,14 @@ def test_acknowledgements_become_one() -> None:
     meanwhile, the message is a refusal."""
     with a_node() as a:
         b = a.peer("b")
+        # A reply has the term, whether it is a success, and the acknowledged index.
         for reply in (AppendReply(1, True, 3), AppendReply(1, True, 2)):
             a.outbox.send_after_commit(b, reply)
         assert a.network.sent == []
         a.outbox.commit_and_send()
         assert a.sent_to("b") == [AppendReply(1, True, 3)]
+
+        # The term rises while an acknowledgement waits for the sync.
         a.network.sent.clear()
         a.outbox.send_after_commit(b, AppendReply(1, True, 4))
         a.elections.see_term(2)

@@ -87,8 +87,9 @@ def test_a_new_leader_begins_with_its_own_first_entry(log: str) -> None:
 def test_a_slow_follower_has_a_limited_number_of_bytes_in_flight(a: Parts) -> None:
     """The leader sends each entry once, without waiting for answers, until a follower's window is full. Each
     acknowledgement makes room for more. Other followers don't wait for the slow one."""
-    write(a, 5)
+    write(a, 5)  # entries 4 to 8, of which three fit into a window
     assert send_entries(a) == [4, 5, 6]
+    # `c` acknowledges its three, and gets the rest. `send_entries` returns what is sent to `b`.
     reply(a, "c", 6)
     assert send_entries(a) == []
     assert [message.prev_index for message in a.sent_to("c")] == [6, 7]
@@ -124,8 +125,9 @@ def test_entries_that_did_not_fit_into_the_send_queue_are_sent_later(a: Parts) -
 
 def test_a_reelected_leader_does_not_send_entries_that_were_replaced(a: Parts) -> None:
     """A leader sends what its log has now, even if it has sent another entry with that index in an earlier term."""
-    write(a)
+    write(a)  # entry 4, in term 2
     send(a)
+    # `c` leads term 3, and replaces entry 4. Each digit of "1123" is the term of one entry.
     a.receive(a.follower.on_append_entries, "c", AppendEntries(3, 3, 2, 3, entries("1123", after=3)))
     a.lead()
     reply(a, "b", 3, success=False)
@@ -195,6 +197,7 @@ def test_the_next_heartbeat_is_due_one_interval_after_the_last_message(a: Parts)
     send_heartbeat(a)
     due = a.now + HEARTBEAT
     assert a.replication.next_heartbeat() == due
+    # An entry is sent halfway through the interval, so no heartbeat is sent when the timer fires.
     a.now += HEARTBEAT / 2
     write(a)
     send(a)
@@ -202,6 +205,7 @@ def test_the_next_heartbeat_is_due_one_interval_after_the_last_message(a: Parts)
     a.now += 0.75 * HEARTBEAT
     assert send(a) == []
 
+    # Neither a follower nor the only voter has a timer.
     a.elections.step_down(2)
     assert a.replication.next_heartbeat() == inf
     with a_leader(voters="a") as only_node:
@@ -212,8 +216,8 @@ def test_a_heartbeat_checks_the_last_entry_that_was_sent(a: Parts) -> None:
     """A heartbeat names the last entry that the follower was sent, so that a lost acknowledgement is repeated. It also
     has the cluster's time, and the follower's own time from its last reply."""
     a.state.listener.time_for_followers = lambda: 1234
-    reply(a, "b", 3, stamp=7.0)
-    write(a)
+    reply(a, "b", 3, stamp=7.0)  # `b` has 3 entries, and its clock shows 7.0
+    write(a)  # entry 4, in term 2
     send(a)
     heartbeat = send_heartbeat(a)
     assert (heartbeat.prev_index, heartbeat.prev_term, heartbeat.entries) == (4, 2, [])
@@ -238,13 +242,15 @@ def test_a_leader_says_how_long_ago_a_majority_confirmed_it(a: Parts) -> None:
 def test_a_reelected_leader_reports_nothing_from_its_previous_term(a: Parts) -> None:
     """A majority's answers in an earlier term don't confirm a leader, because another may have led in between. Nor does
     the leader still ask for the digest that it wanted then."""
-    a.digest_comparison.tick()
+    a.digest_comparison.tick()  # the leader now wants its followers' digests
     a.elections.step_down(2)
     a.lead()
     a.outbox.commit_and_send()
+    # `b` acknowledges entry 4, the first of the new term, but answers no heartbeat round.
     reply(a, "b", 4)
     a.replication.advance_commit_index()
     heartbeat = send_heartbeat(a)
+    # `age` is the time since a majority last confirmed the leader.
     assert (heartbeat.commit_index, heartbeat.age, heartbeat.digest) == (4, inf, None)
 
 
@@ -277,11 +283,12 @@ def test_the_leader_passes_on_that_most_disks_are_full(a: Parts) -> None:
 def test_a_new_leader_refuses_values_until_a_majority_reports_room() -> None:
     """A follower that was told that the cluster's disks are full keeps refusing values when it becomes the leader."""
     with a_node("1") as a:
+        # The leader of term 1 says that the disks are full.
         a.receive(a.follower.on_append_entries, "b", AppendEntries(1, 1, 1, 1, [], disk_full=True))
         assert not a.state.has_room()
         a.lead()
         assert not a.state.has_room()
-        reply(a, "b", 1)
+        reply(a, "b", 1)  # `b` reports no full disk, which makes a majority
         assert a.state.has_room()
 
 
@@ -298,6 +305,7 @@ def test_a_follower_takes_over_what_the_leader_reports() -> None:
     times: list[int] = []
     with a_node("1") as a:
         a.state.listener.on_leader_time = times.append
+        # The message follows entry 9, which the follower lacks, and has the commit index 8.
         message = AppendEntries(1, 9, 1, 8, [], age=0.5, clock=1234, failure_tolerance=1)
         a.receive(a.follower.on_append_entries, "b", message)
         assert (times, a.state.failure_tolerance) == ([1234], 1)
@@ -373,6 +381,7 @@ def test_a_commit_index_that_was_not_sent_is_retried_after_a_delay(a: Parts) -> 
     a.now = a.replication.commit_due
     assert send_commit_index(a) == [CommitTo(2, 3)]
 
+    # Commit another entry, which sets the timer again, and step down.
     write(a)
     send(a)
     reply(a, "b", 4)
@@ -384,9 +393,9 @@ def test_a_commit_index_that_was_not_sent_is_retried_after_a_delay(a: Parts) -> 
 def test_a_follower_hears_of_each_commit_once_it_was_sent_the_entry(a: Parts) -> None:
     """A follower that lags is told the commit index only as far as it was sent entries, because it can't use more. The
     rest comes with the remaining entries, and needs no message of its own."""
-    write(a, 4)
-    send(a)
-    reply(a, "c", 7)
+    write(a, 4)  # entries 4 to 7
+    send(a)  # only 4 to 6 fit into the window of `b`
+    reply(a, "c", 7)  # this commits all of them
     send_commit_index(a)
     a.now = a.replication.commit_due
     assert send_commit_index(a) == [CommitTo(2, 6)]

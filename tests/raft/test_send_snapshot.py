@@ -198,6 +198,7 @@ def test_a_follower_that_gets_a_snapshot_is_sent_each_chunk_once(a: Parts) -> No
     step(a)
     (heartbeat,) = a.sent_to("b")
     assert (heartbeat.prev_index, heartbeat.prev_term, heartbeat.entries) == (0, 0, [])
+    # The first chunk is acknowledged twice. Only the first answer brings another chunk.
     for expected in ([2 * CHUNK], []):
         a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(first, offset=CHUNK))
         assert offsets(a) == expected
@@ -224,12 +225,14 @@ def test_the_log_after_a_snapshot_is_kept_until_the_follower_has_caught_up(a: Pa
     follower of a busy cluster would need one snapshot after another."""
     first = chunks(a)[0]
     step(a)
+    # `write_and_compact` compacts as far as it may, and returns the last deleted index.
     assert write_and_compact(a, 0) == first.last_index
     a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(first, installed=True))
     a.snapshots.tick()
     assert write_and_compact(a, 0) == first.last_index
     assert a.snapshots.under_way
 
+    # `b` has caught up.
     a.receive(a.replication.on_append_reply, "b", AppendReply(TERM, True, a.state.commit_index))
     a.snapshots.tick()
     assert write_and_compact(a, 0) == a.state.commit_index
@@ -246,6 +249,7 @@ def test_a_snapshot_that_the_log_has_left_behind_is_replaced(
     first = chunks(a)[0]
     a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(first, offset=2 * CHUNK))
     write_and_compact(a, 1)
+    # Reach one of the limits while `b` is still receiving the snapshot.
     with monkeypatch.context() as patched:
         if limit == "leader's disk":
             patched.setattr(a.state.store, "has_room", lambda size=0: False)
@@ -258,6 +262,7 @@ def test_a_snapshot_that_the_log_has_left_behind_is_replaced(
         a.state.store.tidy()  # on a full disk, the leader has done that at once
     assert a.state.log.start.index == a.state.commit_index
 
+    # `b` installs the old snapshot, and gets the first two chunks of a new one.
     a.log.append(NO_OP)
     a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(first, installed=True))
     sent = [(chunk.last_index, chunk.offset) for chunk in new_chunks(a)]
@@ -280,6 +285,7 @@ def test_a_snapshot_of_the_leaders_last_entry_brings_a_follower_up_to_date(
     before it creates that one, so its disk never needs room for two."""
 
     def check_directory(*arguments: object, checked: bool) -> object:
+        """Check that the old snapshot is gone, and let the real `create` run."""
         assert not (tmp_path / OUTGOING).exists()
         return DEFAULT
 
@@ -287,6 +293,7 @@ def test_a_snapshot_of_the_leaders_last_entry_brings_a_follower_up_to_date(
     first = chunks(a)[0]
     del a.state.store.wanted_after[SNAPSHOT]  # as if the log had grown too large
     write_and_compact(a, 1)
+    # `b` installs the first snapshot, but the entries after it are gone, so it gets a second.
     a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(first, installed=True))
     second = new_chunks(a)[0]
     a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(second, installed=True))
@@ -294,7 +301,8 @@ def test_a_snapshot_of_the_leaders_last_entry_brings_a_follower_up_to_date(
 
 
 def test_a_follower_that_asks_for_a_deleted_snapshot_gets_a_new_one(a: Parts) -> None:
-    """A follower may ask for a snapshot from its beginning after the leader has given up on it and deleted the file."""
+    """If a follower asks for a snapshot that the leader has given up on and deleted, it gets a new one from the
+    beginning."""
     first = chunks(a)[0]
     a.peer("b").on_disconnected()
     a.now += (GIVE_UP_AFTER + 1) * TIMEOUT
@@ -315,14 +323,18 @@ def test_no_snapshot_is_created_for_a_disconnected_follower(a: Parts, tmp_path: 
 def test_a_follower_whose_snapshot_was_replaced_starts_over(a: Parts, create: Mock) -> None:
     """If the snapshot is replaced while a follower is away, that follower gets the new one from its beginning."""
     first = chunks(a)[0]
+    # `b` has nearly all of the first snapshot, and stays away until the leader gives up on it.
     a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(first, offset=first.total_bytes - 1))
     a.peer("b").on_disconnected()
     a.now += (GIVE_UP_AFTER + 1) * TIMEOUT
     step(a)
+
+    # `c` needs a snapshot too, and gets a new one.
     write_and_compact(a, 1)
     a.receive(a.replication.on_append_reply, "c", AppendReply(TERM, False, 0))
     second = new_chunks(a, "c")[0]
 
+    # `b` returns and asks for the first snapshot, but gets the second.
     a.peer("b").on_connected()
     a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(first, offset=0))
     assert chunks(a) == []
@@ -355,6 +367,7 @@ def test_a_discarded_snapshot_is_replaced_by_a_checked_one(a: Parts, create: Moc
     """If a follower discards the whole file, the damage may be the leader's, so it creates and checks a new snapshot
     for all receivers. If that is discarded too, it is replaced only while no other follower is receiving it."""
     first = chunks(a)[0]
+    # `c` needs the snapshot too. Then `b` discards it, and it is replaced for both.
     a.receive(a.replication.on_append_reply, "c", AppendReply(TERM, False, 0))
     assert new_chunks(a, "c")[0] == first
     discard(a, first)
@@ -362,8 +375,11 @@ def test_a_discarded_snapshot_is_replaced_by_a_checked_one(a: Parts, create: Moc
     second = new_chunks(a, "c")[0]
     assert second.offset == 0
 
+    # `b` discards the second snapshot while `c` is receiving it, and gets the same one again.
     discard(a, second)
     assert offsets(a) == [0, CHUNK]
+
+    # Once `c` has installed it, another discard makes the leader create a third.
     a.receive(a.snapshots.on_snapshot_reply, "c", reply_to(second, installed=True))
     discard(a, second)
     assert chunks(a) == []
@@ -407,15 +423,16 @@ def test_the_leader_goes_on_while_a_snapshot_is_created(a: Parts, monkeypatch: p
     """While a snapshot is created in the background, the leader doesn't wait for it or begin another. It keeps the
     entries that will follow the snapshot, and sends heartbeats that the waiting follower can accept."""
     first = chunks(a)[0]
+    # The next snapshot is created only when the test runs this job.
     job = Call(partial(snapshot.create, a.state.store.file.uri, a.state.directory / OUTGOING))
     submit = Mock(return_value=job)
     monkeypatch.setattr(AtOnce, "submit", submit)
-    discard(a, first)
+    discard(a, first)  # so `b` needs a new snapshot
     a.now += TIMEOUT
     assert new_chunks(a) == []
     assert [(message.prev_index, message.prev_term) for message in a.sent_to("b")] == [(0, 0)]
     assert a.snapshots.under_way
-    assert write_and_compact(a, 1) == first.last_index
+    assert write_and_compact(a, 1) == first.last_index  # the last index that was compacted
     assert submit.call_count == 1
 
     # The snapshot has turned out to be newer, so the entries that it includes need not be kept any longer.

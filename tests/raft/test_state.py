@@ -56,10 +56,11 @@ def send_new_entry(a: Parts) -> list[int]:
 
 
 def test_a_member_is_found_at_the_address_to_which_it_has_moved(a: Parts) -> None:
-    """A member keeps its name when it moves. That holds for this node, for a forgotten member, and for a member whose
-    removal is not committed yet."""
+    """`shown` maps each member's name, which is its first address, to its present address. That includes this node, a
+    member that was removed for silence (`f`), and one whose removal is not committed yet (`c`)."""
     own_id = a.state.store.member.identity.node_id
     autopilot = AutopilotState(3, forgotten=[Forgotten("f:1", "id-f", False)])
+    # This node runs at a:1, but has joined as old:1.
     voters = frozenset({"old:1", "b:1", "c:1"})
     configure(a, voters=voters, node_ids={"old:1": own_id, "c:1": "id-c"}, autopilot=autopilot)
     a.log.append(cmd.encode(a.state.members.without("c:1").configuration()))
@@ -101,7 +102,8 @@ def test_the_id_in_the_configuration_counts_before_the_one_that_was_first_seen(a
 
 
 def test_a_learner_stands_for_election_once_its_promotion_is_in_its_log() -> None:
-    """It doesn't wait until the promotion is committed, because its log may be the only one that can win (4.1)."""
+    """A learner stands for election as soon as its log has the entry that promotes it. It doesn't wait for the commit,
+    because its log may be the only one that can win (4.1)."""
     with a_node("1") as a:
         configure(a, voters=frozenset({"b:1", "c:1"}), learners=frozenset({"a:1"}))
         a.log.extend([Entry(2, 1, cmd.encode(a.state.members.promoted("a:1").configuration()))])
@@ -126,8 +128,10 @@ def test_a_cluster_has_room_while_a_majority_has(
 
 
 def test_a_leader_knows_how_long_it_has_waited_for_a_majority(a: Parts) -> None:
-    """The wait is that for the oldest round that no majority has answered. Round 0 is no round."""
+    """`waited` returns the age of the oldest heartbeat round that no majority has answered. Rounds count from 1, so an
+    answer to round 0 is ignored."""
     rounds = QuorumRounds(a.state)
+    # The rounds begin at the times 10 and 11. The leader and `b` are a majority.
     first = rounds.begin(10.0)
     second = rounds.begin(11.0)
     rounds.answer(a.peer("b"), 0)
@@ -139,7 +143,8 @@ def test_a_leader_knows_how_long_it_has_waited_for_a_majority(a: Parts) -> None:
 
 
 def test_a_round_of_an_earlier_term_is_neither_awaited_nor_confirmed(a: Parts) -> None:
-    """A late answer to such a round doesn't confirm the node as the leader of its new term."""
+    """When a new term resets the heartbeat rounds, the leader stops waiting for those of the earlier term. A late
+    answer to one of them doesn't confirm it as the leader."""
     rounds = QuorumRounds(a.state)
     number = rounds.begin(10.0)
     rounds.reset()
@@ -149,13 +154,14 @@ def test_a_round_of_an_earlier_term_is_neither_awaited_nor_confirmed(a: Parts) -
 
 
 def test_a_round_trip_is_the_last_one_or_the_present_wait_if_that_is_longer() -> None:
-    """A peer that has stopped answering is reported as slow before its answer arrives."""
+    """`RoundTrip.seconds` returns the last measured round trip, or the present wait if that is longer. So a peer that
+    has stopped answering is reported as slow before its answer arrives."""
     trip = RoundTrip()
     assert trip.seconds(0.0) is None
     trip.is_wanted = True
-    trip.start(1, 10.0)
+    trip.start(1, 10.0)  # round 1 is sent at the time 10
     assert (trip.seconds(12.0), trip.round, trip.is_wanted) == (2.0, 1, False)
-    trip.stop(13.0)
+    trip.stop(13.0)  # it is answered after 3 seconds
     assert (trip.seconds(19.0), trip.round) == (3.0, inf)
     trip.start(2, 20.0)
     assert (trip.seconds(21.0), trip.seconds(25.0)) == (3.0, 5.0)
@@ -179,7 +185,8 @@ def test_a_round_trip_is_forgotten_with_its_connection_or_term(a: Parts, event: 
 
 
 def test_a_late_acknowledgement_takes_nothing_back(a: Parts) -> None:
-    """An entry still counts as stored when the acknowledgement of an earlier one arrives after its own."""
+    """If the acknowledgement of entry 3 arrives after that of entry 4, entry 4 still counts as stored, and is
+    committed."""
     send_new_entry(a)
     reply(a, "b", 4)
     reply(a, "b", 3)
@@ -189,9 +196,10 @@ def test_a_late_acknowledgement_takes_nothing_back(a: Parts) -> None:
 
 @pytest.mark.parametrize("match_index", [4, 5])
 def test_the_leader_continues_after_the_entries_that_a_follower_has(a: Parts, match_index: int) -> None:
-    """A follower may acknowledge entries that the leader was about to resend on a new connection."""
-    send_new_entry(a)
-    send_new_entry(a)
+    """If a follower acknowledges entries that the leader was about to resend on a new connection, the leader sends only
+    the later ones."""
+    send_new_entry(a)  # entry 4
+    send_new_entry(a)  # entry 5
     a.peer("b").on_connected()
     reply(a, "b", match_index)
     assert send_new_entry(a) == list(range(match_index + 1, 7))
@@ -201,13 +209,14 @@ def test_a_new_connection_replaces_a_first_message_that_was_lost() -> None:
     """A leader doesn't wait for the answer to a message on a lost connection. If the follower has acknowledged nothing
     yet, the leader goes on from where it was, not from the beginning of the log."""
     with a_leader(committed=False) as a:
+        # Entry 4 is held back, because `b` has not answered the message with entry 3.
         assert send_new_entry(a) == []
         a.peer("b").on_connected()
         assert send_new_entry(a) == [4, 5]
 
 
 def test_a_new_leader_gives_its_followers_an_election_timeout_to_answer() -> None:
-    """It doesn't step down because they have sent it no answers while it was a follower."""
+    """A new leader doesn't step down during its first election timeout, although no follower has answered it yet."""
     with a_node("1") as a:
         a.lead()
         for _ in range(9):
@@ -220,7 +229,8 @@ def test_a_new_leader_gives_its_followers_an_election_timeout_to_answer() -> Non
 
 
 def test_a_peers_time_is_not_echoed_on_a_new_connection(a: Parts) -> None:
-    """The peer may have restarted with another clock, and would then take its copy for more recent than it is."""
+    """The leader echoes a follower's last time stamp, but not on a new connection. The follower may have restarted with
+    another clock, and would then take its copy for more recent than it is."""
     reply(a, "b", 3, stamp=7.0)
     a.now += 2 * OPTIONS.heartbeat
     assert [message.echo for message in send(a)] == [7.0]
@@ -230,7 +240,8 @@ def test_a_peers_time_is_not_echoed_on_a_new_connection(a: Parts) -> None:
 
 
 def test_a_new_connection_suspends_the_lease(a: Parts) -> None:
-    """The peer may have restarted with a shorter election timeout. There is no lease until it has reported that."""
+    """When a peer reconnects, the leader has no lease until that peer has reported its election timeout. The peer may
+    have restarted with a shorter one."""
     a.read_index.note_time()
     assert a.read_index.lease_until > a.now
     a.peer("b").on_connected()
@@ -239,7 +250,7 @@ def test_a_new_connection_suspends_the_lease(a: Parts) -> None:
 
 
 def test_a_request_is_lost_with_its_connection(a: Parts) -> None:
-    """Its caller is told so even if the peer has already connected again."""
+    """If a connection is lost, a request on it is answered with None, even if the peer has already connected again."""
     answers: list[object] = []
     a.outbox.ask(a.peer("b"), MembersRequest, answers.append)
     a.peer("b").on_disconnected()
@@ -255,13 +266,18 @@ def test_reports_hold_only_for_the_connection_that_carried_them(a: Parts) -> Non
     peer = a.peer("b")
     peer.voter_count = 3
     peer.voter = False
+    # `b` reports that it is connected only to `a`, so its link to `c` is down.
     links.on_links_are(peer, LinksAre(2, "a:1", {"a:1": Link(Process("id-a"), [])}, {}))
     links.tick()
     (report,) = a.sent_to("b")
     assert links.down()["b:1"] == ["c:1"]
+
+    # Without the connection, only what `a` sees itself counts.
     peer.on_disconnected()
     assert links.down()["b:1"] == ["a:1"]
     assert (peer.voter_count, peer.voter) == (None, True)
+
+    # The same report is sent a second time.
     peer.on_connected()
     links.changed = True
     links.tick()
@@ -269,12 +285,16 @@ def test_reports_hold_only_for_the_connection_that_carried_them(a: Parts) -> Non
 
 
 def test_a_restarted_peer_does_not_inherit_the_rivals_of_its_previous_process(a: Parts) -> None:
-    """The processes that were refused or outlived earlier are not reported as duplicates of the new one."""
+    """If a new process of a member connects, the leader no longer reports the duplicates that it had noted for the
+    member's previous process."""
     links = Links(a.state, a.outbox)
     peer = a.peer("b")
+    # While the first process of `b` is connected, a second one is refused as a duplicate.
     peer.process = Process("id-b", "first")
     assert Duplicates(a.state, a.outbox, links, a.network).refusal(peer, Process("id-b", "second"))
     peer.outlived = ["second"]
+
+    # The first process ends, and the second takes its place.
     peer.on_disconnected()
     peer.process = Process("id-b", "second")
     peer.on_connected()

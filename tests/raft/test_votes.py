@@ -64,7 +64,8 @@ def test_request_vote(log: str, term: int, voted_for: str | None, asked: int, la
 )
 def test_pre_vote(asked: int, last: str, granted: bool) -> None:
     """A node answers a pre-vote as it would answer a vote in the next term, and changes neither its term nor its vote
-    (9.6)."""
+    (9.6). The voter's log has entries of the terms 1, 1 and 2. The candidate is in term `asked`, and `last` is its log
+    in the same notation."""
     with a_node("112", term=5, voted_for="c") as a:
         request = RequestVote(asked, len(last), int(last[-1:]), pre=True)
         assert a.receive(a.elections.on_request_vote, "b", request) == [VoteReply(5, granted, True, asked + 1)]
@@ -114,10 +115,12 @@ def test_votes_are_counted(replies: list[tuple[str, int, bool]], role: Role) -> 
     """In a cluster of five, three votes in one term elect a leader (5.2), which begins with an entry of its own term
     (8)."""
     with a_node("11", term=5, voters="abcde") as a:
+        # The node becomes a candidate in term 6. Each reply is (voter, term of the election, granted).
         a.elections._become_candidate(transfer=False)
         assert (a.state.store.member.term, a.state.store.member.voted_for, a.state.store.pending) == (6, "a:1", False)
         for name, asked, granted in replies:
             a.receive(a.elections.on_vote_reply, name, VoteReply(asked, granted, False, asked))
+        # `terms` has one digit for each log entry: its term.
         assert (a.state.role, a.terms) == (role, "116" if role is Role.LEADER else "11")
 
 
@@ -168,6 +171,7 @@ def test_timeout_now(sender: str, term: int, stands: bool) -> None:
         a.elections.follow(a.peer("b"), 5)
         a.receive(a.elections.on_timeout_now, sender, TimeoutNow(term))
         assert a.state.role is (Role.CANDIDATE if stands else Role.FOLLOWER)
+        # The request is for term 6, with a log that ends at index 2 in term 1.
         assert a.sent_to("c") == ([RequestVote(6, 2, 1, transfer=True)] if stands else [])
 
 
@@ -179,10 +183,13 @@ def test_who_is_told_that_it_is_superseded_abstains(has_led: bool, abstains: boo
         if has_led:
             a.elections.follow(a.peer("c"), 1)
             a.now += 3 * TIMEOUT
+        # While the node abstains, it grants no vote.
         a.elections.abstain(until=a.now + 5)
         assert a.elections.abstains == abstains
         (reply,) = a.receive(a.elections.on_request_vote, "b", RequestVote(2, 0, 0))
         assert isinstance(reply, VoteReply) and reply.granted == (not abstains)
+
+        # Nor does it start an election after its timeout.
         a.now += 2 * TIMEOUT
         a.network.sent.clear()
         a.elections.tick()
@@ -380,11 +387,12 @@ def test_who_has_no_leader_for_long_is_left_behind(tmp_path: Path, timeline: str
 
 
 def test_a_leader_that_was_paused_has_a_leader(tmp_path: Path) -> None:
-    """A leader that was paused for long answers that it leads. After it has stepped down, it may still stand for
-    election."""
+    """A leader that was paused for long refuses a notice that its cluster was recovered elsewhere. Even after it has
+    stepped down, such notices don't make it abstain from elections."""
     with a_node() as a:
         a.lead()
         a.now += 20 * TIMEOUT
+        # `run_timeline` delivers one notice for each "t", and returns the error of the last one.
         assert "the old cluster lives" in run_timeline(a, tmp_path, "t")
         a.elections.tick()
         assert a.state.role is Role.FOLLOWER
@@ -400,7 +408,8 @@ def test_a_candidate_that_is_told_counts_no_more(tmp_path: Path, pre: bool) -> N
         else:
             a.elections._become_candidate(transfer=False)
         term = a.state.term
-        run_timeline(a, tmp_path, "t")
+        run_timeline(a, tmp_path, "t")  # `b` sends that notice
+        # This vote or pre-vote for term 6 would complete a majority.
         a.receive(a.elections.on_vote_reply, "b", VoteReply(term, True, pre, 6))
         assert (a.state.role, a.state.term) == (Role.FOLLOWER, term)
 
@@ -421,6 +430,7 @@ def test_who_is_believed(tmp_path: Path, other: dict[str, Any], believed: bool) 
     """
     with a_node() as a:
         a.state.store.member.set_first_seen({"b:1": "id of b"})
+        # Deliver one notice from `b`, with the fields in `other` changed. The result is its error.
         assert ("knows no such member" in run_timeline(a, tmp_path, "t", **other)) != believed
         assert a.elections.abstains == believed
 
@@ -430,6 +440,7 @@ def test_a_founder_is_recognized_by_its_id(tmp_path: Path) -> None:
     now."""
     with a_node("11") as a:
         append_configuration(a, cmd.Configuration(["a:1", "b:1", "c:1"], [], {"b:1": "id of b"}))
+        # `b` sends the notice from the address x:1. The result is its error, and "" means none.
         assert run_timeline(a, tmp_path, "t", address="x:1") == ""
         assert a.elections.abstains
 
@@ -438,10 +449,11 @@ def test_a_notice_does_not_end_an_election_between_two_leaders(tmp_path: Path) -
     """If a candidate has had a leader since its start, its cluster may be alive. So it can still win after a notice
     that the cluster was recovered elsewhere."""
     with a_node("11") as a:
+        # The node has had a leader, which has fallen silent. It becomes a candidate in term 2.
         a.elections.follow(a.peer("c"), 1)
         a.now += 2 * TIMEOUT
         a.elections._become_candidate(transfer=False)
-        run_timeline(a, tmp_path, "t")
+        run_timeline(a, tmp_path, "t")  # `b` sends the notice
         a.receive(a.elections.on_vote_reply, "c", VoteReply(2, True, False, 2))
         assert a.state.is_leader
 

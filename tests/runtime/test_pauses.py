@@ -58,9 +58,10 @@ def test_a_pause_counts_once_and_not_for_long(times, monkeypatch):
             step()
             assert pauses.seconds_paused(1) == pytest.approx(times[-1] - 100, abs=0.1)
         times.append(106.0)
+    # The pause of 5.9 seconds is more than half of a limit of 10 seconds, but not of 13.
     assert blames_pause(pauses.blame_pause(10, "ttl="), "ttl=", 5.9)
     assert pauses.blame_pause(13, "ttl=") is None
-    times.append(115.0)
+    times.append(115.0)  # now the pause is too long ago
     assert pauses.blame_pause(10, "ttl=") is None
 
 
@@ -180,6 +181,7 @@ def test_a_job_that_is_lost_with_its_lease_names_that_cause(d):
     d.queue("jobs/").put("solve")
     job = d.queue("jobs/", ttl=600).get()
     leases = copy_of(d).leases
+    # Get the job's lease, with a callback that ends it in the log, and waits until the job is lost.
     lease = leases.for_lock(600, 1, lambda why: (leases.end([lease.id]), job.lost.wait(60)))
     leases.expire(lease, "no renewal was acknowledged in time")
     with pytest.raises(LeaseLost, match="no renewal"):

@@ -93,12 +93,15 @@ def test_a_failover_costs_nothing(seed):
             ConnectedProcess(listeners, f"c{number}", [rng.choice(machines).address], rate=rate, copy=copy)
             for number, (rate, copy) in enumerate(zip((0.96, 1.04, 1.04, 1.0), copies[seed % 3 :], strict=False))
         ]
+        # All processes but one hold a lock and watch keys. The last one is sometimes paused.
         *holders, sleeper = processes
         users = [User(process, Workload(pause=0.4, timeout=(60.0, 60.0)), history) for process in processes]
         until(cluster, lambda: all(process.node for process in processes), "all have their copy")
         interests = Interest(), Interest(prefix="c"), Interest(prefix="never written")
         watches = [user.keep_watching(each) for user in users[:-1] for each in rng.sample(interests, 2)]
         locks = [hold_lock(cluster, process) for process in holders]
+
+        # Each fault hits the node of a lock holder or the leader, or both in a cluster of five.
         for fault in rng.sample(FAULTS, len(FAULTS)):
             victims = [cluster.machines[rng.choice(holders).link.address], leader(cluster) or machines[0]]
             victims = list(dict.fromkeys(victims)) if nodes == 5 else [rng.choices(victims, (2, 1))[0]]
@@ -110,6 +113,8 @@ def test_a_failover_costs_nothing(seed):
             wait(cluster, rng.uniform(2.0, 4.0))
             for process, request in zip(holders, locks, strict=True):
                 process.copy.locks.check(request)
+
+        # Check the calls: all have succeeded, and their history is valid.
         for user in users:
             user.stop()
         for user in users:
@@ -210,6 +215,7 @@ def test_a_full_node_passes_processes_on(monkeypatch):
 
 
 def test_a_node_without_processes_does_no_work_for_them():
+    """A node runs its `after_step` hook for connected processes only while it has any."""
     with started() as (cluster, listeners):
         first = wait_for_leader(cluster)
         process = connected(listeners, first.address)
@@ -355,7 +361,8 @@ def process_after_failover(cluster, listeners):
 
 
 def test_returning_to_a_restarted_node_costs_nothing():
-    """Busy processes with every kind of copy return. No call fails, locks are kept, and watches go on."""
+    """When a restarted node is back, its busy processes return to it, whatever kind of copy they have. No call fails,
+    locks are kept, and watches go on."""
     with started() as (cluster, listeners):
         home = a_follower(cluster)
         history = History()
@@ -364,6 +371,8 @@ def test_returning_to_a_restarted_node_costs_nothing():
         until(cluster, lambda: all(process.node for process in processes), "all have their copy")
         watches = [user.keep_watching(Interest()) for user in users]
         locks = [hold_lock(cluster, process) for process in processes]
+
+        # Restart the node, so that the processes leave it and return.
         home.close()
         wait(cluster, 2.0)
         home.start()
@@ -372,6 +381,8 @@ def test_returning_to_a_restarted_node_costs_nothing():
         for process, request in zip(processes, locks, strict=True):
             process.copy.locks.check(request)
         assert sum(not end.dead for end in listeners.ends[home.address]) == len(processes), "no trial is left open"
+
+        # Check the calls: all have succeeded, and their history is valid.
         for user in users:
             user.stop()
         for user in users:
@@ -418,6 +429,8 @@ def test_a_return_waits_for_what_it_would_interrupt(monkeypatch, what):
             link.request(lambda number: msg.ChangeMembers(number, TransferTo(None), 60.0), lambda reply: None)
         wait(cluster, 18.0)
         assert link.address != home.address
+
+        # Answer the request for a change. The large write ends by itself.
         link.on_reply(msg.Reply(link._number))
         until(cluster, lambda: link.address == home.address, "it has returned", 25.0)
 
@@ -441,6 +454,7 @@ def test_a_process_returns_to_a_name_that_has_moved():
 
 
 def test_an_idle_process_keeps_its_session():
+    """A connected process that is idle for ten seconds makes its next write in the same session."""
     with started() as (cluster, listeners):
         first = wait_for_leader(cluster)
         process = connected(listeners, first.address, copy=())

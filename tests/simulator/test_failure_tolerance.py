@@ -60,6 +60,7 @@ def test_a_voter_that_answers_but_stays_behind_does_not_count(five, monkeypatch)
     follower = behind.node.engine.follower
     reached = behind.node.engine.log.last_index
     with monkeypatch.context() as patch:
+        # The follower acknowledges no entry beyond those that it has now.
         patch.setattr(follower, "_match", lambda message: min(Follower._match(follower, message), reached))
         put(first, 1)
         wait_for_tolerance(cluster, 1)
@@ -93,12 +94,14 @@ def test_the_tolerance_is_never_too_high(data, voters):
     number is exact: one more loss would be too many.
     """
     healthy = data.draw(st.sets(st.sampled_from("abcdefg")))
+    # The pairs that can't reach each other.
     cut = data.draw(st.sets(st.frozensets(st.sampled_from("abcdef"), min_size=2, max_size=2), max_size=4))
     down = {one: [other for other in voters if {one, other} in cut] for one in voters}
     count = tolerated(frozenset(voters), healthy, down)
     up = voters & healthy
 
     def survives(losses):
+        """Whether, after any `losses` healthy voters are lost, one of the rest reaches a majority."""
         rests = [up.difference(lost) for lost in combinations(up, losses)]
         return all(any(2 * len(rest.difference(down[one])) > len(voters) for one in rest) for rest in rests)
 

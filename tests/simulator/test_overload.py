@@ -76,22 +76,26 @@ def test_a_flood_is_confirmed_at_the_capacity(factor, programs):
         locks = [hold_lock(cluster, each) for each in (quiet, *others)]
         term = leader.node.status().term
         outcomes = []
-        of_quiet = []
+        quiet_outcomes = []
         confirmed = []
+        # Flood for six times two seconds. An outcome of None is a success.
         for _ in range(6):
-            offer(cluster, quiet.copy, of_quiet)
+            offer(cluster, quiet.copy, quiet_outcomes)
             flood(cluster, copies, factor, 2, outcomes)
             confirmed.append(outcomes.count(None))
         assert confirmed[-1] - confirmed[2] > 0.8 * CAPACITY * 6, "after the first timeouts"
         assert copies[0].status().queued_writes > 0
+
+        # After the flood, even a write with a short timeout succeeds.
         wait(cluster, TIMEOUT)
-        offer(cluster, copies[0], of_quiet, timeout=0.1)
+        offer(cluster, copies[0], quiet_outcomes, timeout=0.1)
         wait(cluster, 0.1)
         kinds = Counter(map(type, outcomes))
         assert kinds[OutcomeUnknown] < 0.01 * kinds[type(None)]
-        assert 0 <= leader.node.revision - len(of_quiet) - kinds[type(None)] <= kinds[OutcomeUnknown]
+        # Besides the confirmed writes, only those with an unknown outcome may have been applied.
+        assert 0 <= leader.node.revision - len(quiet_outcomes) - kinds[type(None)] <= kinds[OutcomeUnknown]
         assert kinds[NotCommitted] and all("overloaded" in str(error) for error in outcomes if error)
-        assert of_quiet == [None] * 7
+        assert quiet_outcomes == [None] * 7
         assert all(lock.state is HELD for lock in locks) and leader.node.status().term == term
 
 
@@ -116,7 +120,8 @@ def test_the_end_of_a_job_is_not_shed():
     """
     endings = [FINISH, cmd.GiveBackJob(1, 0), cmd.EndAttempt(1, 0, "why", True, True), cmd.Transact([], [FINISH])]
     with limited() as (cluster, _, leader):
-        flood(cluster, [leader.node], 3, 4, [])
+        flood(cluster, [leader.node], 3, 4, [])  # three times the capacity, for four seconds
+        # These writes have a timeout of one second.
         writes = [Write(operation, 64, lambda: None, None, 1.0) for operation in endings]
         for write in writes:
             leader.node.proposals.submit(write)
@@ -132,7 +137,9 @@ def test_a_stall_is_no_overload():
         _, leader, _ = start_with_listeners(cluster)
         followers = [each for each in cluster.machines.values() if each is not leader]
         outcomes = []
-        flood(cluster, [leader.node], 1, 1, outcomes)
+        flood(cluster, [leader.node], 1, 1, outcomes)  # exactly the capacity, for one second
+
+        # The followers pause for 4.6 seconds, which is nearly the writes' timeout.
         for each in followers:
             each.pause()
         first = burst(cluster, leader.node, 200)
@@ -141,7 +148,7 @@ def test_a_stall_is_no_overload():
         for each in followers:
             each.resume()
         wait(cluster, TIMEOUT)
-        assert first + outcomes == [None] * (200 + 5 * CAPACITY)
+        assert first + outcomes == [None] * (200 + 5 * CAPACITY)  # None is a success
 
 
 def test_a_distant_cluster_gets_large_batches():
@@ -151,6 +158,7 @@ def test_a_distant_cluster_gets_large_batches():
         program = connected(listeners, leader.address, copy=())
         outcomes = []
         cluster.network.slow[program.name, leader.address] = 0.4
+        # Offer three times `CAPACITY` for five seconds. An outcome of None is a success.
         flood(cluster, [program.copy], 3, 5, outcomes)
         wait(cluster, TIMEOUT)
         assert outcomes == [None] * 15 * CAPACITY

@@ -169,9 +169,11 @@ def test_a_moment_without_a_leader_does_not_restart_the_wait(cluster):
     listeners, leader, follower = start_with_listeners(cluster)
     program = connected(listeners, follower.address)
     wait(cluster, 1.0)
+    # Messages above 1,400 bytes no longer reach the node, so this write is stuck.
     cluster.network.mtu[program.name, follower.address] = 1400
     write = put_through(program, "key", 2000)
     wait(cluster, 2.2)
+    # The node loses its leader for 0.6 seconds.
     link = [frozenset((leader.address, follower.address))]
     cluster.network.refuse_between(link)
     wait(cluster, 0.6)
@@ -222,11 +224,12 @@ def test_the_remembered_addresses_are_kept_up_to_date(cluster, monkeypatch):
     """
     monkeypatch.setattr(node_search, "LOOKUP_REFRESH", 2.0)
     listeners, _, follower = start_with_listeners(cluster)
+    # While the program connects, the other members' names resolve to a dead address.
     listeners.names |= {address: ["gone:1"] for address in cluster.machines if address != follower.address}
     program = connected(listeners, follower.address)
     listeners.names.clear()
     wait(cluster, 4.0)
-    program.resolve = lambda address: None
+    program.resolve = lambda address: None  # DNS hangs
     follower.crash()
     write = put_through(program, "key")
     until(cluster, lambda: write.answered, "its write is answered", 2.0)

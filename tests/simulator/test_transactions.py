@@ -86,14 +86,17 @@ def test_the_checker_knows_transactions() -> None:
     """The checker accepts results that some order explains, even if one outcome is unknown. It rejects write skew, a
     stale read, and an order that contradicts the times of the calls."""
     start = {"a": 1, "b": 1}
+    # The arguments are the client, the times of call and return, what was read, and what was written.
     skew = [
         transact("x", 0, 3, {"a": 1, "b": 1}, {"a": 2}),
         transact("y", 1, 4, {"a": 1, "b": 1}, {"b": 3}),
     ]
     assert not check(skew, initial=start).ok
     assert check([skew[0], transact("y", 1, 4, {"a": 2, "b": 1}, {"b": 3})], initial=start).ok
+    # Client y reads a key that x has deleted before.
     late = [transact("x", 0, 1, {"a": 1}, {"a": 2, "b": None}), transact("y", 2, 3, {"b": 1}, {"c": 1})]
     assert not check(late, initial=start).ok
+    # Client x never returns, but y has seen its writes. So z can't read the old value afterwards.
     unknown = [
         transact("x", 0, None, {"a": 1}, {"a": 2, "b": 2}, None),
         transact("y", 2, 3, {"a": 2, "b": 2}, {"c": 1}),

@@ -193,6 +193,7 @@ def test_a_value_needs_room_in_the_log_and_in_the_database(tmp_path: Path, monke
         db.execute("DELETE FROM t")
         unused = 4096 * db.execute("PRAGMA freelist_count").fetchone()[0]
         assert unused > 3_900_000
+        # The database now has about 4 MB of free pages, and the write-ahead log has 1 MB.
         (tmp_path / "db-wal").write_bytes(bytes(1_000_000))
         # `new` is the free disk space beyond the reserve of 500 bytes.
         for new, log_reusable, expected in (

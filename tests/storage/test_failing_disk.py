@@ -217,6 +217,7 @@ def test_a_log_that_is_lost_in_a_power_cut_is_noticed(tmp_path, monkeypatch):
             node.put("k", number)
         (durable,) = synced
         wal = node.wal()
+        # The log is intact, missing, empty, cut off after five frames, or zeroed.
         for left in (wal, None, b"", wal[: 32 + 5 * FRAME], bytes(len(wal))):
             copy = copy_node_files(tmp_path / "n", tmp_path / "copy")
             (copy / "mark").write_bytes(durable)
@@ -270,8 +271,12 @@ def test_a_log_that_another_program_has_copied_is_not_lost(tmp_path, monkeypatch
         read, lost, short = (copy_node_files(tmp_path / "n", tmp_path / name) for name in ("read", "lost", "short"))
         for each in (lost, short):
             (each / "mark").write_bytes(synced[-1])
+
+    # An SQLite tool reads the first copy.
     execute(read / FILE_NAME, "SELECT * FROM log")
     assert not (read / WAL).exists() and whole_or_error(read, everything) == "whole"
+
+    # The second copy loses its log, and that of the third is cut off after its header and two frames.
     (lost / WAL).unlink()
     assert (whole_or_error(lost, everything) == "whole") is (changes in ([], [flush]))
     os.truncate(short / WAL, 32 + 2 * FRAME)
@@ -399,7 +404,7 @@ def test_a_restore_says_which_part_it_can_save(tmp_path, where):
     with ReplicatedDict(tmp_path / "n") as d:
         write_orders(d)
         killed = copy_node_files(tmp_path / "n", tmp_path / "killed node")
-    saved = 19 if where == "its last transaction" else 10
+    saved = 19 if where == "its last transaction" else 10  # the orders that precede the damage, of 20
     if where == "log entry":
         with closing(connect(killed / FILE_NAME, "fsync")) as db:
             db.execute("UPDATE log SET crc = 0 WHERE instr(command, ?)", (b"order 10 is",))
@@ -555,6 +560,7 @@ def test_a_lookup_is_repeated_if_the_node_runs_meanwhile(stopped, monkeypatch):
     file_format = schema.FileFormat
 
     def after_a_run(db):
+        """Run the node once, in the middle of the first lookup."""
         monkeypatch.setattr(schema, "FileFormat", file_format)
         with ReplicatedDict(stopped) as d:
             d["k"] = bytes(100_000)
@@ -717,6 +723,7 @@ def test_the_writes_before_a_bad_block_are_saved(tmp_path, monkeypatch):
             return read_at(self.fileno(), size, self.seek(size, os.SEEK_CUR) - size)
 
     def read_at(descriptor, size, offset):
+        """Fail like a bad block if the read includes the byte `bad` of the write-ahead log."""
         if offset <= bad < offset + size and os.path.samestat(os.fstat(descriptor), (killed / WAL).stat()):
             raise FAILED
         return real_read_at(descriptor, size, offset)
@@ -724,6 +731,7 @@ def test_the_writes_before_a_bad_block_are_saved(tmp_path, monkeypatch):
     def open_path(path, *arguments, **options):
         return BadFile(path) if path == killed / WAL else real_open(path, *arguments, **options)
 
+    # Every way of reading or copying that file meets the bad block.
     monkeypatch.setattr(Path, "open", open_path)
     monkeypatch.setattr(write_ahead_log, "read_at", read_at)
     monkeypatch.setattr("shutil.copyfile", Mock(side_effect=FAILED))
@@ -751,10 +759,11 @@ def test_a_small_file_that_the_disk_cannot_read_does_not_cost_the_dict(stopped, 
 @pytest.mark.parametrize("stage", ["moving", "joining", "admitted", "loading"])
 def test_a_member_that_is_being_repaired_is_not_restored_as_the_dict(stopped, tmp_path, stage):
     """`restore` refuses a member's directory at each stage of a repair, because data is missing from it. The error says
-    where the member's old files are.
-    """
+    where the member's old files are. A repair moves them to "damaged", joins the cluster, is admitted, and loads the
+    data."""
     path = tmp_path / "member"
     old = copy_node_files(stopped, path / "damaged")
+    # Build the directory as a crash at that stage would leave it.
     if stage in ("moving", "joining"):
         (path / "joining").touch()
     else:

@@ -282,9 +282,10 @@ def test_a_restored_backup_goes_on_at_its_level(tmp_path: Path) -> None:
         snapshot.copy(source.store.file.uri, tmp_path / "backup", origin)
         expected = dict(source.machine.system_rows)
     restore(tmp_path / "backup", tmp_path / "restored", "local")
+    # The restored file has the format of the oldest supported feature level.
     assert format_of(tmp_path / "restored" / FILE_NAME) == 2 * OLDEST.level - 2
     with open_rig(tmp_path / "restored") as restarted:
-        assert restarted.content() == {"k": "x" * 100_000, "beside": 1}
+        assert restarted.content() == {"k": "x" * 100_000, "beside": 1}  # `set_system_rows` has written "beside"
         assert restarted.machine.system_rows.encoded.pop("token") > b"", (
             "tokens of locks go on above all that were granted"
         )

@@ -119,6 +119,7 @@ def test_every_reader_sees_the_latest_rows(monkeypatch, seed):
     monkeypatch.setattr(state_table, "GATHER_ENTRIES", 2)
     with directory_in_memory() as root:
         node = raise_feature_level(Rig(root / "node"), JOURNAL_LEVEL)
+        # Each round makes random writes, takes a snapshot, and ends in a crash.
         for _ in range(12):
             store = node.store
             store.file.space.fits = lambda pages: rng.random() < 0.9
@@ -137,6 +138,8 @@ def test_every_reader_sees_the_latest_rows(monkeypatch, seed):
                         assert stored.digest() == node.machine.digest()
                     if rng.random() < 0.3:
                         store.write_changes()
+
+            # A snapshot and a restart have the same state as the memory.
             store.write_changes()
             digest = node.machine.digest()
             taken = snapshot.create(store.file.uri, root / "snapshot")
@@ -302,6 +305,7 @@ def test_merging_on_a_small_disk_deletes_no_other_files(tmp_path, monkeypatch):
         node.store.file.space = disk_space.DiskSpace(node.connection, node.file)
         node.store.add_keeper(keeper)
         node.store.flush()
+        # Each call says how many bytes must be freed. A negative number means that there is space to spare.
         lacking = [call.args[0] for call in keeper.give_way.call_args_list]
         assert not node.store.journal.rows and max(lacking) < -MARGIN
 
@@ -322,11 +326,11 @@ def test_a_merge_that_has_no_room_lets_the_thread_sleep(tmp_path, monkeypatch):
     doesn't spin. That also holds during the long pause after a slow step of shrinking.
     """
     with filled_node(tmp_path) as node:
-        overwrite(node, range(0, LARGE_KEYS, 3))
-        monkeypatch.setattr(node.store, "merge_journal", lambda most_rows: False)
+        overwrite(node, range(0, LARGE_KEYS, 3))  # enough changes to make a merge due
+        monkeypatch.setattr(node.store, "merge_journal", lambda most_rows: False)  # False means no room
         now = 0.0
         shrinker = scrubber.Shrinker(node.store, lambda: now)
         now = 5.0
-        shrinker._due = 10.0
+        shrinker._due = 10.0  # the pause after a slow step of shrinking
         shrinker.step()
         assert node.store.journal.merge_due and shrinker.next_deadline() > now

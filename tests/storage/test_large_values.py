@@ -150,7 +150,7 @@ def test_what_looks_like_a_value_is_not_taken_for_one(tmp_path: Path) -> None:
     """Keys and values that contain the header of a large value, or a whole one, are stored correctly."""
     value = noise(LARGE + 10)
     encoded = encode(value)
-    heads = b"\xc5" + len(encoded).to_bytes(2)
+    heads = b"\xc5" + len(encoded).to_bytes(2)  # the MessagePack header that precedes this value in a command
     with open_rig(tmp_path, log_retain=100) as node:
         raise_feature_level(node)
         node.perform(put(f"{heads!r}", heads * 5), put("inside", heads + encoded), put("k", value), put("again", value))
@@ -186,6 +186,7 @@ def test_the_file_has_exactly_the_rows_that_are_needed(
     request.addfinalizer(lambda: node.crash())
 
     def pair() -> tuple[bytes, bytes]:
+        """Return a random key and a value of random size."""
         value = noise(rng.choice((10, 250, 260, 1_000, 70_000)))
         return encode_key(rng.choice("abcdefgh")), encode(value if rng.random() < 0.9 else b"same" * 100)
 
@@ -203,6 +204,7 @@ def test_the_file_has_exactly_the_rows_that_are_needed(
 
     for step in range(250):
         what = rng.random()
+        # Restart, truncate an entry, install a snapshot, or write.
         if what < 0.05:
             before = node.everything()
             rng.choice((node.crash, node.close))()
@@ -213,8 +215,8 @@ def test_the_file_has_exactly_the_rows_that_are_needed(
             entries = node.append(operation(), operation())
             node.store.commit()
             node.log.truncate(entries[-1].index)
-            node._sequence -= 1
-            if len(entries) > 1:
+            node._sequence -= 1  # the truncated batch's number is used again
+            if len(entries) > 1:  # the first entry opened a session
                 node.log.truncate(entries[0].index)
                 node._session = 0
                 node._sequence = 0
@@ -249,6 +251,7 @@ def test_snapshots_and_backups_are_the_same_bytes(tmp_path: Path, monkeypatch: p
     """Snapshots, backups and digests don't depend on how a node stores large values, so older releases can read
     them."""
     snapshots = []
+    # The first node stores large values in rows of their own (format 3). The second never does (format 2).
     for limit in (LARGE, 1 << 30):
         monkeypatch.setattr(large_values, "LARGE_BYTES", limit)
         with open_rig(tmp_path / f"n{limit}", log_retain=5) as node:

@@ -41,6 +41,7 @@ def test_reading_is_limited(tmp_path: Path) -> None:
         assert scrub.next_deadline() == scrubber.PASS_INTERVAL
         pieces = []
         due = []
+        # Run three passes, and record when each piece was due and how many bytes it had.
         while scrub.passes < 3:
             due.append(scrub.next_deadline())
             before = scrub.bytes
@@ -51,9 +52,10 @@ def test_reading_is_limited(tmp_path: Path) -> None:
             assert scrub.bytes == before + pieces[-1], "not before it is due"
         assert max(pieces) < PIECE_BYTES + 4_000 and len(pieces) > 30
         assert scrub.now >= 3 * scrubber.PASS_INTERVAL and scrub.ended == scrub.now
+        # Each pass has read the 300 values, and the entries that the log retains.
         assert 3 * 300 * 2_000 < scrub.bytes < 3 * 420 * 2_500
         assert sum(later - earlier < 0.2 for earlier, later in pairwise(due)) <= 3, "all but the ends of passes"
-        assert Scrubbing(node, 0).next_deadline() == float("inf")
+        assert Scrubbing(node, 0).next_deadline() == float("inf")  # a rate of 0
 
 
 def test_no_descriptor_left(tmp_path: Path) -> None:
@@ -245,9 +247,9 @@ def test_leftover_rows_are_deleted_in_short_steps(tmp_path: Path) -> None:
         node.store.flush()
         node.perform(cmd.DeletePrefix("old/"))
         shrinker = Shrinker(node.store, scrub._time)
-        rows = [keys]
+        rows = [keys]  # the number of rows after each step
         while rows[-1]:
-            assert not scrub.bytes and len(rows) < keys
+            assert not scrub.bytes and len(rows) < keys  # the scrubber has not read anything yet
             scrub.now = shrinker.next_deadline()
             shrinker.step()
             rows.append(node.connection.execute("SELECT count(*) FROM state").fetchone()[0])
@@ -317,6 +319,7 @@ def test_a_disk_is_not_reported_full_while_values_fit(
         node.store.file.space._file = node.file  # turns on the checks of free space
         node.perform(cmd.Clear())
         node.store.tidy(retain_bytes=0)
+        # The disk has less free space than the node's reserve.
         monkeypatch.setattr(disk_space, "reserve_of", lambda _: (disk_space.RESERVE - 100_000, disk_space.RESERVE))
         now = 0.0
         shrinker = Shrinker(node.store, lambda: now)
@@ -332,8 +335,9 @@ def test_a_slow_check_is_repeated_less_often(tmp_path, monkeypatch, took, interv
     take seconds if native calls hold the GIL, and must leave time for other work.
     """
     with open_rig(tmp_path) as node:
-        times = [0.0]
+        times = [0.0]  # the clock is the sum of these
         shrinker = Shrinker(node.store, lambda: sum(times))
+        # A measurement takes `took` seconds.
         monkeypatch.setattr(node.store, "measure", lambda: times.append(took) or 1)
         times.append(began := shrinker.next_deadline())
         shrinker.step()

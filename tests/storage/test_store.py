@@ -79,7 +79,7 @@ def test_one_transaction_covers_everything_gathered(tmp_path: Path) -> None:
 )
 def test_a_small_commit_is_one_statement(tmp_path: Path, entries, value, statements) -> None:
     """Each statement releases the GIL, so a few small entries are committed by their INSERT alone. Whatever needs
-    several statements is still one transaction."""
+    several statements is still one transaction. `statements` is the expected number, or None for any."""
     with closing(raise_feature_level(Rig(tmp_path, wrap=Failing), LEVEL)) as node:
         for _ in range(entries):
             node.append(put("k", value))
@@ -234,8 +234,8 @@ def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
 
 
 def test_edits_in_pieces_are_one_step_for_every_reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the disk is too full for a step, its edits are made in pieces. Between any two of them, a snapshot, an
-    inspection and a restart find the state after the step."""
+    """If the disk is too full to update the state table in one transaction, the update is made in pieces. Between any
+    two of them, a snapshot, a check and a restart find the state after the whole update."""
     monkeypatch.setattr(state_table, "BATCH_ROWS", 3)
     with open_rig(tmp_path / "node") as node:
         large = "x" * 20_000
@@ -244,11 +244,14 @@ def test_edits_in_pieces_are_one_step_for_every_reader(tmp_path: Path, monkeypat
         node.store.tidy()
         node.perform(cmd.DeletePrefix("old/"), put("shrinks", 2), put("grows", large), put("new", 2))
         node.perform(*[put(f"k{number}", 2) for number in range(4)])
+
+        # Pretend that nothing fits, and copy the node's files at the checkpoint after each piece.
         images: list[Path] = []
         node.store.file.space.fits = lambda pages: False
         node.store.checkpoint = lambda: images.append(copy_node_files(tmp_path / "node", tmp_path / str(len(images))))  # type: ignore[method-assign, assignment, return-value]
         node.store.flush()
         assert len(images) == 7, "two pieces of rewritten rows, and five of deletions"
+        # Seven keys remain, of which only "grows" has a large value.
         for path in [*images, copy_node_files(tmp_path / "node", tmp_path / "end")]:
             uri = f"{(path / FILE_NAME).as_uri()}?mode=ro"
             assert snapshot.create(uri, tmp_path / "snapshot").keys == 7
@@ -264,8 +267,8 @@ def test_edits_in_pieces_are_one_step_for_every_reader(tmp_path: Path, monkeypat
 def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, then: str
 ) -> None:
-    """A step only records that many rows are removed. Until the last is deleted, a snapshot and a restart find the
-    state without them, also after a second mass deletion, or when the disk fills up."""
+    """A mass deletion first only records which rows are obsolete, and they are deleted a few at a time. Meanwhile a
+    snapshot and a restart find the state without them, also after a second mass deletion, or when the disk fills up."""
     monkeypatch.setattr(state_table, "DELETE_AT_ONCE", 250)
     with open_rig(tmp_path / "node") as one:
         raise_feature_level(one, 3).perform(
@@ -285,12 +288,15 @@ def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
             with open_rig(path) as restarted:
                 assert restarted.content() == one.content() and rows(restarted) == taken.keys == len(one.content())
 
+        # Each prefix has 300 of the 1,200 keys. A deletion that is stopped at once removes 100 rows.
         for prefix, before, after in [("a/", 1200, 1100), ("b/", 1100, 1000)]:
             one.perform(cmd.DeletePrefix(prefix), put("d/3", prefix))
             one.store.write_changes()
             check(before)
             one.store.delete_leftover(until=lambda: True)
             check(after)
+
+        # Delete a third prefix, with or without disk space.
         one.store.file.space.fits = lambda pages: then == "room" and pages <= 800  # enough for a part, but not for all
         left = 1000
         if then == "full while deleting":
@@ -302,6 +308,8 @@ def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
         check(left)
         one.store.delete_leftover(until=lambda: False)
         check(left - (250 if then == "room" else state_table.BATCH_ROWS))
+
+        # Finally, only the rows of "d/" are left.
         one.store.flush()
         check(300)
         assert not state_table.unfinished(one.connection)
@@ -353,14 +361,15 @@ def test_a_small_dict_is_written_as_a_whole(tmp_path: Path, keys: int, size: int
     once.
     """
     with open_rig(tmp_path) as node:
-        gathered = 0
-        moved = 0
-        while not moved:
+        entries_written = 0
+        entries_stored = 0
+        # Write entries of five puts each, until the state table is updated.
+        while not entries_stored:
             before = node.store.applied.index
-            node.perform(*[put(f"k{(gathered * 7 + each) % keys}", "x" * size) for each in range(5)])
-            gathered += 1
-            moved = node.store.applied.index - before
-        assert moved >= gathered - 1 and gathered * 5 * size > min(keys * size, GATHER_BYTES)
+            node.perform(*[put(f"k{(entries_written * 7 + each) % keys}", "x" * size) for each in range(5)])
+            entries_written += 1
+            entries_stored = node.store.applied.index - before
+        assert entries_stored >= entries_written - 1 and entries_written * 5 * size > min(keys * size, GATHER_BYTES)
 
 
 @pytest.mark.parametrize("at_once", [1, 20])
@@ -408,6 +417,7 @@ def test_a_log_of_large_entries_is_kept_up_to_its_bytes(tmp_path: Path, monkeypa
             if number > 100:
                 assert node.log.bytes > 98_000
         assert node.log.bytes < 102_000, "the state table covers more than that"
+        # Write much more, and then two small entries.
         node.put_many("k", GATHER_ENTRIES, "x" * 1000)
         node.put_many("k", 1)
         node.put_many("k", 1)
@@ -440,6 +450,7 @@ def test_compaction_goes_in_steps(tmp_path: Path) -> None:
         node.put_many("k", COMPACT_STEP + 1000)
         while node.store.applied.index <= COMPACT_STEP + 500:
             node.put_many("k", 20)
+        # Now more than `COMPACT_STEP` entries may be deleted. Write until the first of them are.
         node.store.log_retain = 0
         start = node.log.start.index
         while node.log.start.index == start:

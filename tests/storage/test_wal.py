@@ -84,6 +84,7 @@ def test_a_torn_end_loses_nothing_acknowledged(growing: list[tuple[Path, tuple[A
     all or nothing of the next one."""
     rng = random.Random(7)
     seen = set()
+    # `growing` has a copy of the node's files, and its whole content, after each of several writes.
     for (node, everything), (following, with_next) in pairwise(growing):
         before = current_wal_bytes((node / WAL).read_bytes())
         after = current_wal_bytes((following / WAL).read_bytes())
@@ -92,6 +93,7 @@ def test_a_torn_end_loses_nothing_acknowledged(growing: list[tuple[Path, tuple[A
         for torn in ends:
             (tmp_path / WAL).write_bytes(torn)
             assert check_wal(tmp_path / FILE_NAME) is None, "a torn end is no damage"
+        # Open the node with some of these logs, with or without the zeros that follow the frames.
         for torn in [ends[0], *rng.sample(ends, min(len(ends), 12))]:
             copy = copy_node_files(node, tmp_path / "n")
             (copy / WAL).write_bytes(torn + rng.choice([b"", bytes(MADE_BYTES - len(torn))]))
@@ -104,16 +106,20 @@ def test_a_torn_end_loses_nothing_acknowledged(growing: list[tuple[Path, tuple[A
 
 
 def test_two_crashes_in_a_row(tmp_path: Path) -> None:
-    """What a first crash left half written is not taken for damage after a second one, because each run begins with an
-    empty log (rule 1)."""
+    """A half-written transaction from a first crash is not taken for damage after a second crash, because each run
+    begins with an empty write-ahead log (rule 1)."""
 
     def lose_first_frame(wal: bytes, following: bytes) -> bytes:
-        end = 32
+        """Return the log `following` with zeros for its first frame that `wal` lacks, as if only the later frames had
+        reached the disk."""
+        end = 32  # the size of the log's header
         while wal[end : end + FRAME] == following[end : end + FRAME]:
             end += FRAME
         return wal[:end] + bytes(FRAME) + following[end + FRAME :]
 
     path = tmp_path / "n"
+    # Each run crashes during a large write, and the next run opens what it has left. The second write is smaller, so it
+    # wouldn't cover the remains of the first.
     for size in (100_000, 20_000):
         with open_rig(path) as node:
             node.put("k", size)
@@ -132,14 +138,19 @@ def test_damage_before_the_last_transaction_is_seen(
     bit in the header always is (rule 3)."""
     wal = current_wal_bytes((growing[-1][0] / WAL).read_bytes())
     rng = random.Random(9)
+    # The numbers of the commit frames. After the log's header of 32 bytes, bytes 4 to 7 of a frame are nonzero for a
+    # commit.
     ends = [number for number, at in enumerate(range(32, len(wal), FRAME)) if any(wal[at + 4 : at + 8])]  # of commits
     file = tmp_path / FILE_NAME
     for _ in range(FLIPS):
         frame = rng.randrange(ends[-2])
         (tmp_path / WAL).write_bytes(wal)
+        # Flip a bit in the frame's page number, checksum or page.
         flip_bit(tmp_path / WAL, 32 + frame * FRAME + rng.choice([*range(4), *range(16, 24), *range(24, FRAME)]), 3)
         reason = f"{WAL} is damaged in frame {frame + 1}, and transactions that were committed after it can't be read"
         assert check_wal(file) == reason or frame > ends[-3]
+
+    # The intact log passes, but not with a flipped bit in its header.
     (tmp_path / WAL).write_bytes(wal)
     assert check_wal(file) is None
     for offset in range(32):
@@ -163,7 +174,8 @@ def test_a_log_that_started_over_is_whole(tmp_path: Path) -> None:
 
 
 def test_no_log_or_an_empty_one_is_no_damage(tmp_path: Path) -> None:
-    """A missing write-ahead log is not taken for damage, nor is one that is empty or has only zeros."""
+    """A missing write-ahead log is not taken for damage, nor is one that is empty or has only zeros. A single other
+    byte among the zeros is."""
     assert check_wal(tmp_path / FILE_NAME) is None
     for length in (0, 1, 31, 33, 5000):
         (tmp_path / WAL).write_bytes(bytes(length))
@@ -261,16 +273,21 @@ def test_the_mark_is_a_lower_bound(tmp_path: Path, found: tuple[int, str | None,
 
 
 def test_a_torn_mark_says_what_was_noted_before(tmp_path: Path) -> None:
-    """If the slot that was written last is damaged, the other one counts. If both are, nothing is checked (rule 2)."""
+    """The high-water mark has two slots. If the one that was written last is damaged, the other one counts. If both
+    are, nothing is checked (rule 2)."""
+    # Three records of (term, vote, truncations, last index).
     marked(tmp_path / "mark", (1, None, 0, 5), (1, None, 0, 6), (1, None, 0, 7)).close()
     whole = (tmp_path / "mark").read_bytes()
-    last = whole.index(struct.pack("<Q", 3))
+    last = whole.index(struct.pack("<Q", 3))  # the last slot begins with its sequence number, 3
     for offset in range(last, last + 40):
         torn = bytearray(whole)
         torn[offset] ^= 0x10
         (tmp_path / "mark").write_bytes(torn)
         with closing(HighWaterMark(tmp_path / "mark")) as mark:
+            # The second record counts: a log that ends at 6 passes, and one that ends at 5 doesn't.
             assert mark.verify(1, None, 0, 6) is None and mark.verify(1, None, 0, 5) is not None
+
+    # Both slots are unreadable.
     for content in (b"", whole[:5], bytes(len(whole)), os.urandom(len(whole))):
         (tmp_path / "mark").write_bytes(content)
         with closing(HighWaterMark(tmp_path / "mark")) as mark:
@@ -288,6 +305,7 @@ def test_the_mark_never_says_more_than_what_is_synced(tmp_path: Path) -> None:
     term = 1
     marks = list[bytes]()
     for number in range(40):
+        # Vote in a new term, truncate the log, install the snapshot, or append an entry.
         match rng.randrange(6):
             case 0:
                 term += 1
@@ -305,6 +323,7 @@ def test_the_mark_never_says_more_than_what_is_synced(tmp_path: Path) -> None:
                 node.log.append([Entry(node.log.last_index + 1, term, NO_OP)])
         if rng.random() < 0.5:
             node.store.commit()
+        # Open a copy of the files with one of the last five marks, as a power cut may leave it.
         copy = copy_node_files(tmp_path / "n", tmp_path / "copy")
         marks.append((copy / "mark").read_bytes())
         (copy / "mark").write_bytes(rng.choice(marks[-5:]))

@@ -35,9 +35,11 @@ def test_only_who_has_the_secret_can_stop_a_node(certificates, steps):
     """
     security = certificates.security("secret")
     ends = End(HIGH, security, called=LOW), End(LOW, security)
+    # Perform this many steps of the handshake, in alternating directions.
     for step in range(steps):
         ends[1 - step % 2].receive(ends[step % 2].take())
     forged = frame(encode(DuplicateRefused("duplicate", "there are two", b"")))
+    # Send the forged refusal to each side, encrypted if TLS is up by then.
     for sender, end in (ends, ends[::-1]):
         pipe = sender.session.tls
         end.receive(sender.take() + pipe.encrypt(forged) if pipe is not None and pipe.up else forged)

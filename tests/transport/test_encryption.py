@@ -70,6 +70,7 @@ def test_no_key_or_value_is_in_the_bytes(tmp_path, monkeypatch):
     program or the command, with the secret or with a token."""
     addresses = free_addresses(2)
     with ExitStack() as stack:
+        # The members reach each other only through relays, which record all bytes.
         between = {split_address(each): stack.enter_context(Relay(each)) for each in addresses}
         dial = dialing.dial
         monkeypatch.setattr(dialing, "dial", lambda to: dial((to[0], split_address(between[to[1]].address))))
@@ -77,6 +78,8 @@ def test_no_key_or_value_is_in_the_bytes(tmp_path, monkeypatch):
         first["hidden key"] = "hidden value"
         token = first.create_token("program", write=["hidden"])
         origin = node_of(first).origin  # the key that signs a token's refusal
+
+        # Three more relays serve a program with the secret, one with the token, and the command.
         relays = [stack.enter_context(Relay(addresses[0])) for _ in range(3)]
         for relay, given in zip(relays, ({"secret": SECRET}, {"token": token}), strict=False):
             with ReplicatedDict.connect(relay.address, timeout=60, **given) as d:
@@ -140,8 +143,8 @@ def test_a_recorded_connection_can_not_be_replayed(node, credentials):
         client.request(msg.SetRequest, b"\xa1k", b"\x01")
     node.barrier()
     revision = node.revision
-    recorded = relay.recorded[0][0]
-    hello = 4 + int.from_bytes(recorded[:4], "big")
+    recorded = relay.recorded[0][0]  # what the client has sent
+    hello = 4 + int.from_bytes(recorded[:4], "big")  # the end of the first frame, after its length field
     with socket.create_connection(split_address(address), timeout=60) as sock, suppress(ConnectionError):
         sock.sendall(recorded[:hello])
         assert b"replidict" in sock.recv(65536)
@@ -284,11 +287,13 @@ def test_three_rolling_restarts_change_the_secret(tmp_path):
         return open_member(tmp_path, addresses, number, secret=secret, timeout=60, options=QUICK)
 
     def write(d):
+        """Increment a counter until `stop` is set, and check that each write counts once."""
         count = 0
         while not stop.wait(0.01):
             assert d.increment("count") == (count := count + 1)
 
     def restart_all(secret, d):
+        """Restart each node with this secret, and check that both programs can still write."""
         for number in range(3):
             nodes[number].close()
             nodes[number] = open_node(number, secret)
@@ -305,6 +310,8 @@ def test_three_rolling_restarts_change_the_secret(tmp_path):
         for node in nodes:
             node.barrier()
         holder = stack.enter_context(ReplicatedDict.connect(addresses, token=token, timeout=60))
+        # The writing program has the old secret during the first two rolling restarts, and the new one during the
+        # third.
         for secret, steps in ((OLD, ([OLD, NEW], [NEW, OLD])), (NEW, (NEW,))):
             with ReplicatedDict.connect(addresses, secret=secret, timeout=60) as d, ThreadPoolExecutor(1) as pool:
                 d["count"] = 0
@@ -328,6 +335,7 @@ def test_a_crowd_of_callers_does_not_hold_up_the_node(mode, certificates, caplog
     with a_net(certificates, caplog) as net, ExitStack() as stack:
         host = net.host(free_addresses(1)[0], [], mode)
         callers = {}
+        # Bring each caller to the point at which it begins TLS. With a secret, that follows an exchange of `Hello`s.
         for _ in range(HANDSHAKES_PER_TICK + 3):
             end = End("", certificates.security(mode), called=host.address, cluster="", node_id="")
             sock = stack.enter_context(socket.create_connection(split_address(host.address), 60))
@@ -338,6 +346,8 @@ def test_a_crowd_of_callers_does_not_hold_up_the_node(mode, certificates, caplog
                 end.receive(sock.recv(4096))
         accepted = host.wire._connections.values()
         net.run(lambda: len(accepted) == len(callers))
+
+        # All begin TLS, and the node takes a single step.
         for sock, end in callers.items():
             sock.sendall(end.take())
         wait_until(lambda: all(select.select([each.sock], [], [], 0)[0] for each in accepted), "all have begun TLS")

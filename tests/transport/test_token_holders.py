@@ -199,8 +199,8 @@ def test_a_token_that_ends_during_the_handshake_is_not_served(gate):
 
 
 def test_a_token_leaves_places_for_others(gate, certificates):
-    """Each token gets half of the places that remain, and some are kept for the secret. A place that is freed can be
-    used again."""
+    """A node has places for eight processes. Each token may take half of the remaining ones, and some are kept for
+    programs with the secret. A place that is freed can be used again."""
     gate.programs.most_processes = lambda: 8
     taken = []
     for expected in (4, 2, 1, 0):

@@ -192,6 +192,7 @@ def test_callbacks_may_do_anything(net: Net, poller: Callable[[], Poller]) -> No
     one, two, three = net.mesh(3, "plain", poller=poller)
 
     def react(node: Node, message: Message) -> None:
+        """Echo each message. After the fourth, close both connections, and drop and add a peer."""
         assert two.send(node.id, message)
         if message.term == 3:
             for other in (one, three):
@@ -203,6 +204,7 @@ def test_callbacks_may_do_anything(net: Net, poller: Callable[[], Poller]) -> No
     two.after_message = react
     for term in range(6):
         assert one.send(two, TimeoutNow(term))
+    # Each peer was connected, lost and connected again.
     net.run(lambda: len(two.events) == 6 and len(two.up) == 2)
     two.after_message = lambda node, message: None
     assert [message.term for message in two.messages_of(one)] == [0, 1, 2, 3]
@@ -294,6 +296,8 @@ def test_names_may_change_their_address(net: Net, names: Names) -> None:
     one = net.host(a, [b])
     two = net.host(b, [a])
     net.run(lambda: one.up and two.up)
+
+    # The first node stops, and starts again on 127.0.0.2.
     net.stop(one)
     names.known["a.test"] = ["127.0.0.9", "127.0.0.2"]  # the first one is dead: the other is tried at once
     net.run(lambda: not two.up)
@@ -323,7 +327,7 @@ def test_peers_reconnect_while_dns_is_down(net, names, caplog, hangs):
 
 def test_a_hanging_resolver_blocks_nothing(net: Net, names: Names, caplog: pytest.LogCaptureFixture) -> None:
     """The node goes on while another thread looks up a name. If the lookup takes long, a warning is logged."""
-    names.answers.clear()
+    names.answers.clear()  # lookups of a.test hang
     one, two = addresses(2, "localhost")
     hosts = [net.host(address, [one, two, "a.test:7000"]) for address in (one, two)]
     net.run(lambda: all(host.up for host in hosts))
@@ -335,6 +339,8 @@ def test_a_hanging_resolver_blocks_nothing(net: Net, names: Names, caplog: pytes
         "no connection to a.test:7000: its name is still being looked up"
     ] * 2
     assert_all_exchange_messages(net, hosts)
+
+    # The lookups now end, and fail.
     names.answers.set()
     net.run(lambda: len(names.asked) > 4, seconds=600)
     assert len([line for line in warnings(caplog) if "can't be resolved" in line]) == 2
@@ -411,6 +417,7 @@ def test_simultaneous_calls_settle(net: Net) -> None:
     for seed in (*range(300), 1962):
         rng = random.Random(seed)
         one, two = (net.host(p, peers, "plain") for p in peers)
+        # Keep both from connecting until each is due to open a connection.
         releases = [block_connecting(one), block_connecting(two)]
         net.now += MISSED_CALL + 0.1
         net.round()
@@ -418,6 +425,7 @@ def test_simultaneous_calls_settle(net: Net) -> None:
             release()
         one.wire._next_check_at = 0.0
         two.wire._next_check_at = 0.0
+        # Let them handle single events in random order.
         for _ in range(60):
             one_event(rng.choice((one, two)), rng)
             net.now += 0.001
@@ -444,6 +452,7 @@ def test_a_late_call_of_the_lesser_address_counts(net: Net) -> None:
     """If the node with the smaller address connects again, the other one concludes that it has lost their connection,
     and accepts the new one, unless the old one was opened just now."""
     one, two = net.mesh(2, "plain")
+    # `one` connects again at once, which is refused, and then after `MISSED_CALL`, which is accepted.
     for late in (False, True):
         if late:
             net.pass_time(MISSED_CALL)
@@ -456,7 +465,7 @@ def test_a_late_call_of_the_lesser_address_counts(net: Net) -> None:
         net.run(lambda peer=peer: peer.calling is None)  # type: ignore[misc]
         assert (peer.live is not None) == late
         assert len(two.events) == seen + (2 if late else 0)
-        if not late:
+        if not late:  # give `one` its old connection back for the second round
             peer.live = old
             assert old is not None
             one.wire._announced[two.address] = old

@@ -97,6 +97,7 @@ def test_a_member_returns_in_a_flood(net: Net, mode: Mode, source: str, silent: 
     with Stranger(host) as stranger:
 
         def flood() -> None:
+            """Open eight connections, keep only the newest 200, and let the node run."""
             for _ in range(8):
                 stranger.call(handshake, source)
             for sock in stranger.sockets[:-200]:
@@ -106,6 +107,8 @@ def test_a_member_returns_in_a_flood(net: Net, mode: Mode, source: str, silent: 
 
         while len(unauthenticated(host.wire._connections.values())) < UNAUTHENTICATED_MAX:
             flood()
+
+        # The member restarts, and runs only when this loop polls it.
         restarted = net.host(returning.address, [host.address], mode)
         net.hosts.remove(restarted)
         start = net.now
@@ -197,6 +200,7 @@ def test_a_successor_may_only_list_the_members(net: Net, calls: bool) -> None:
     low, high = addresses(2)
     own, other = (high, low) if calls else (low, high)
     later = Lineage(b"origin", 7)
+    # This node refuses the other's identity, but admits that the other's lineage has changes that it lacks.
     outdated = net.host(own, [other], admit=lambda address, node_id: "another was here", farewell=lambda: FAREWELL)
     outdated.has_missed_changes = later.__eq__
     successor = net.host(other, [own])
@@ -204,6 +208,8 @@ def test_a_successor_may_only_list_the_members(net: Net, calls: bool) -> None:
     successor.on_connected = lambda node: successor.send(own, FAREWELL)
     net.run(lambda: bool(outdated.members))
     assert outdated.heard == [] and outdated.events == [] and successor.denied == []
+
+    # Now the identity is accepted.
     outdated.identity_refusal = lambda address, node_id: None
     net.run(lambda: other in outdated.up)
 
@@ -216,6 +222,7 @@ def test_only_a_node_can_report_an_identity_conflict(net: Net, who: str, caplog:
     host = net.host(low, [], farewell=lambda: FAREWELL)
     session = session_for(net, host, "" if who == "a client" else high, "secret")
     lie = frame(encode(Refused("identity", "another was here")))
+    # The stranger sends its claim in place of a proof of the secret. The others send it after their proof.
     if who == "a stranger":
         session._send_proof = lambda: session.output.append(lie)  # type: ignore[method-assign]
     else:
@@ -224,6 +231,7 @@ def test_only_a_node_can_report_an_identity_conflict(net: Net, who: str, caplog:
         sock = stranger.call()
 
         def refused() -> bool:
+            """Exchange the pending bytes, and return whether the node has logged the claim."""
             if output := output_of(session):
                 sock.send(output)
             with suppress(BlockingIOError, WireError):

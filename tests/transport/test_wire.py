@@ -339,12 +339,16 @@ def test_clients_and_members_have_messages_of_their_own() -> None:
     caller, called = pair(PLAIN)
     called.receive(caller.say(client_messages.SetRequest(1, 2.5, b"key", b"value")))
     assert (called.code, called.heard) == ("protocol", [])
+
+    # A client sends the messages of members.
     for message in (*MESSAGES, peer_messages.RequestVote(9, 9, 9), peer_messages.MembersAre(9, 9, [HIGH], [], {}, [])):
         client = client_end(PLAIN)
         called = End(LOW, PLAIN)
         exchange_bytes(client, called)
         called.receive(client.say(message))
         assert called.code == "protocol" or all(isinstance(heard, client_messages.Request) for heard in called.heard)
+
+    # A node sends a member's message to a client.
     client.receive(called.say(MESSAGES[1]))
     assert (client.code, client.heard) == ("protocol", [])
 
@@ -424,6 +428,7 @@ def test_mutated_sessions(mode: Mode, certificates: Certificates, seed: int) -> 
     passed = [0, 0]
 
     def mutate(way: int, data: bytes) -> bytes:
+        """Pass bytes on. At the offset `where` of one direction, flip a bit, drop a byte or insert three."""
         start = passed[way]
         passed[way] += len(data)
         at = where - start
@@ -476,6 +481,8 @@ def test_reasons_of_a_peer_are_fit_for_a_log() -> None:
     caller = End(HIGH, PLAIN, called=LOW)
     caller.receive(frame(peer_messages.encode(Refused("x\n", "\x1b[2Jowned\r\n" + "y" * 200))))
     assert caller.error is not None and caller.error.text.startswith("?[2Jowned??") and caller.error.code == "refused"
+
+    # A reason of more than 300 characters is a protocol error.
     caller = End(HIGH, PLAIN, called=LOW)
     caller.receive(frame(peer_messages.encode(Refused("x", "y" * 301))))
     assert caller.code == "protocol"

@@ -70,7 +70,8 @@ def outcome(file, lines, keys=(KEY,), host="127.0.0.1", encoding="utf-8"):
     ],
 )
 def test_a_line_names_the_same_servers_as_for_ssh(known_hosts, hosts, matches):
-    """`ssh-keygen` confirms that, where it is installed."""
+    """`HostLine.names` says whether the host patterns of a line in known_hosts match a server. Where `ssh-keygen` is
+    installed, it must agree."""
     name = "[vault.example]:2222"
     assert host_keys.HostLine(known_hosts, 1, "", hosts, "", "").names(name) == matches
     if shutil.which("ssh-keygen"):

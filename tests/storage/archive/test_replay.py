@@ -116,17 +116,18 @@ def segments(path):
 
 @pytest.mark.slow
 def test_every_revision_across_an_upgrade_restarts_and_snapshots(tmp_path):
-    """The history of a directory from 0.4.0 begins when it is first opened. Its backups continue, too."""
+    """For a directory from release 0.4.0, `Archive` gives the state at every revision since this release first opened
+    it, across restarts and a snapshot."""
     with tarfile.open(OLD / "killed.tar.gz") as tar:
         extract(tar, tmp_path)
     path = tmp_path / "killed"
     model = None
     for round_ in range(3):
         with ReplicatedDict(path, options=Options(durability="process", snapshot_retain=9)) as d:
-            model = model or Model(d, 1)
+            model = model or Model(d, 1)  # writes at random, and records each state
             model.write(d, 25)
             if round_ == 1:
-                runner_of(d).parts.automatic._take()
+                runner_of(d).parts.automatic._take()  # take a snapshot
     assert segments(path)
     model.check(path)
 
@@ -145,7 +146,8 @@ def test_every_revision_across_changes_of_leader():
 
 
 def test_a_running_node_shows_what_it_has_acknowledged_and_nothing_uncommitted():
-    """The leader has the write on its disk, but no majority has."""
+    """The `Archive` of a running leader's directory shows each acknowledged write at once, but not a write that is only
+    on the leader's disk."""
     with Cluster(3, options=WITH_HISTORY) as nodes:
         leader = nodes[nodes.leader()]
         archive = Archive(runner_of(leader).path)
@@ -182,12 +184,17 @@ def at(d, seconds):
 
 
 def test_the_state_at_a_time(d):
-    """It never has a later write, and lacks at most those of the same second."""
+    """The state at a time never includes a later write, and lacks at most the writes of the same second."""
+    # Each pair is a time in seconds after noon, and the value that is written then.
     write_at(d, (0.2, "a"), (0.6, "b"), (5.1, "c"), (5.9, "d"), *((9 + n / 100, n) for n in range(20)))
     found = [at(d, seconds) for seconds in (0.4, 0.7, 5.0, 5.5, 5.95, 8.9, 9.1, 10, 1e9)]
     assert found == [None, "b", "b", "b", "d", "d", "d", 19, 19]
+
+    # A time before the first write is refused.
     with pytest.raises(HistoryLost, match=r"revisions 0 to 24 \(from 2020-01-01 12:00:01\+00:00 to .* 12:00:10"):
         at(d, -1)
+
+    # `history` gives each version the second in which it was written.
     times = [version.time for version in Archive(runner_of(d).path).history("k")]
     assert [(each - NOON).seconds for each in times[:5]] == [0, 0, 5, 5, 9]
 
@@ -199,8 +206,10 @@ def test_a_clock_that_jumps(d):
 
 
 def test_a_clock_that_is_set_back_between_two_writes(d):
-    """The clock showed 200 s before the second write, although no write has a time between 150 and 400 s."""
+    """If the clock was set back between two writes, a time that it showed twice gives the state at the first
+    occurrence. The cluster's elapsed time reveals that, although the writes' wall-clock times only rise."""
     stamper = runner_of(d).node.engine.replicated_log._stamp
+    # The clock is set back by 150 seconds between the first two writes. So it may have shown 300 before.
     for elapsed, seconds, value in (100, 100, "a"), (300, 150, "after it was set back"), (550, 400, "last"):
         stamper._cluster_ms = lambda elapsed=elapsed: 1000 * elapsed
         write_at(d, (seconds, value))
@@ -208,7 +217,9 @@ def test_a_clock_that_is_set_back_between_two_writes(d):
 
 
 def test_nothing_goes_back_to_an_ambiguous_time(d, tmp_path, caplog):
-    """Its first occurrence can be read. The warning and the errors name both revisions."""
+    """If a time occurred twice because the clock was set back, `Archive.at` returns the first occurrence with a
+    warning, but `revert` and `restore` refuse. The warning and the errors name both revisions."""
+    # Each pair is the leader's clock, in seconds after noon, and the value that is written.
     write_at(d, (100, "a"), (7300, "ahead"), (110, "corrected"), (120, "a mistake"))
     path = runner_of(d).path
     when = NOON + dt.timedelta(seconds=115)
@@ -230,8 +241,10 @@ def test_a_write_from_the_future_does_not_hide_later_ones(d, caplog):
 
 @pytest.mark.parametrize("behind", [86_400, 1.7e9])
 def test_a_clock_that_was_behind_lets_no_key_expire_in_a_revert(d, behind):
-    """By the last stamp, the key's hour would be long over."""
+    """`revert` restores a key with nearly all of its TTL, even if the leader's clock was far behind at the last write.
+    Counted from that write's time, the key's hour would be long over."""
     d.set("session", 1, ttl=3600)
+    # Write while the leader's clock is `behind` seconds slow.
     write_at(d, (time.time() - behind - NOON.timestamp(), "behind"))
     past = Archive(runner_of(d).path).at()
     del d["session"]
@@ -240,19 +253,22 @@ def test_a_clock_that_was_behind_lets_no_key_expire_in_a_revert(d, behind):
 
 
 def test_a_revert_counts_a_ttl_from_stamps_up_to_a_minute_before_the_snapshot(d):
-    """A snapshot has the time at which it was complete, so the next writes may be older. But steps don't add up."""
+    """`revert` counts a TTL from a write whose time is up to a minute before the snapshot's, because a snapshot has the
+    time at which it was complete. Writes that each go back a little further don't add up to more."""
     d.set("session", 1, ttl=3600)
-    runner_of(d).parts.automatic._take()
+    runner_of(d).parts.automatic._take()  # take a snapshot
+    # Write with a clock that is 50, 100, ... 600 seconds behind.
     write_at(d, *((time.time() - behind - NOON.timestamp(), behind) for behind in range(50, 650, 50)))
     past = Archive(runner_of(d).path).at()
-    assert past._state._base.time
+    assert past._state._base.time  # the state is based on that snapshot
     del d["session"]
     d.revert(past)
     assert 3300 < d.ttl("session") <= 3551
 
 
 def test_a_choice_among_the_histories_of_several_nodes_is_named(d, tmp_path, caplog):
-    """Without the database, only the times of their folders say which one is the latest."""
+    """If a directory has no database and the histories of two nodes, `Archive` reads one of them, and logs a warning.
+    Only the times of their folders say which is the latest."""
     write_at(d, *((seconds, seconds) for seconds in range(20)))
     history = runner_of(d).path / "history"
     wait_until(lambda: any(history.glob("*/*.log")), "a segment is written")
@@ -289,7 +305,8 @@ def path(tmp_path):
 
 @pytest.mark.parametrize("order", ["<", ">"])
 def test_the_commit_mark_is_read_in_either_byte_order(tmp_path, order):
-    """Earlier releases wrote it in their machine's order. It is now always little-endian."""
+    """The file that records the last committed index and term is read in either byte order, because earlier releases
+    used their machine's. Opening it rewrites it as little-endian."""
     file = tmp_path / COMMITTED
     file.write_bytes(struct.pack(f"{order}QQ", 2**32, 7))
     assert CommitMark.read(file) == (2**32, 7)
@@ -299,7 +316,8 @@ def test_the_commit_mark_is_read_in_either_byte_order(tmp_path, order):
 
 @pytest.mark.parametrize("at", [0, 7, 8, 15])
 def test_a_flipped_bit_in_the_commit_mark_is_harmless(path, at):
-    """The highest bit made a number too large for SQLite."""
+    """`Archive` still gives the latest state if the highest bit of the index or term in the file `committed` is
+    flipped, in either byte order. Such a number is too large for SQLite."""
     (file,) = path.glob(f"history/*/{COMMITTED}")
     content = bytearray(file.read_bytes())
     content[at] ^= 0x80
@@ -308,7 +326,8 @@ def test_a_flipped_bit_in_the_commit_mark_is_harmless(path, at):
 
 
 def test_a_missing_segment_is_named(path):
-    """The states before it, and those from the next snapshot on, can still be read."""
+    """If a segment of the history is missing, the error names it. The states before it, and those from the next
+    snapshot on, can still be read. The node has counted to 60, with a snapshot at 40."""
     (missing,) = listing([segments(path)[1].name]).segments
     before = 60 - (sources.open_source(path).last_index - missing.first + 1)  # the later entries are all writes
     segments(path)[1].unlink()
@@ -322,22 +341,28 @@ def test_a_missing_segment_is_named(path):
 
 
 def test_a_damaged_file_is_named(path):
-    """The error also says what can be read."""
+    """If a segment or a snapshot of the history is damaged, the error names the file, and says which revisions can
+    still be read. The node has counted to 60, with a snapshot at 40."""
     segment = segments(path)[1]
     (snapshot,) = path.glob("snapshots/*")
     segment.write_bytes(segment.read_bytes()[:-1])
     with pytest.raises(StorageError, match=f"{segment.name}: damaged.* up to revision .* from revision 40 on"):
         Archive(path).at(39)
+
+    # With the snapshot damaged too, later revisions would need the damaged segment.
     snapshot.write_bytes(b"")
     with pytest.raises((StorageError, HistoryLost), match=segment.name):
         Archive(path).at(50)
+
+    # Once the segment is gone, the error names the snapshot.
     segment.unlink()
     with pytest.raises(HistoryLost, match=f"{snapshot.name} is damaged"):
         Archive(path).at(30)
 
 
 def test_a_file_that_vanishes_during_a_read(path, monkeypatch):
-    """The read begins again, because pruning and merging delete files all the time."""
+    """If a segment is renamed while `Archive` reads the history, the read begins again. Pruning and merging delete
+    files all the time."""
     read = sources.read_segment
 
     def after_renaming(*arguments):
@@ -350,7 +375,8 @@ def test_a_file_that_vanishes_during_a_read(path, monkeypatch):
 
 
 def test_the_history_outlives_the_database(path):
-    """Only the changes that no segment had yet are lost."""
+    """If the database is damaged, the error says which revision the history can save. Without the database, `Archive`
+    gives that state: of 60 writes, it lacks only those that were in no segment yet."""
     (path / "replidict.db").write_bytes(b"damaged" * 1000)
     with pytest.raises(StorageError, match=r"can be saved is revision (5\d|60) "):
         Archive(path).at()

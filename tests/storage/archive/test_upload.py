@@ -174,6 +174,7 @@ def test_uploaders_continue_each_other_and_may_overlap(archive, node):
 
 def test_any_request_may_fail():
     """Whichever request fails, before or after it has taken effect, the next upload and pruning make up for it."""
+    # Make each request fail in turn, until a run has fewer requests than `fails_at`.
     for fails_at in count(1):
         archive = Memory()
         node = Node()
@@ -190,16 +191,21 @@ def test_any_request_may_fail():
             assert fails_at > 50
             break
         uploader.upload(node.write())
+        # The node has 29 entries, and the states of the last 40 seconds must be restorable.
         assert set(between(22, 29)) <= set(restorable(archive, node)), fails_at
 
 
 def test_a_gap_is_bridged_by_a_snapshot_and_filled_by_another_member(archive, node):
+    """If the uploading member lacks entries that the archive needs, it uploads a snapshot, and reports the gap. A
+    member that has those entries fills the gap later."""
     node.uploader(archive).upload(node.write(5))
-    node.oldest = node.write(5)
+    node.oldest = node.write(5)  # entries 6 to 10 are compacted before they are uploaded
     newcomer = node.uploader(archive)
     newcomer.upload(node.write(2))
     newcomer.upload(node.write(2))
     assert (restorable(archive, node), newcomer.gap) == ([*between(1, 5), 12, 13, 14], 12)
+
+    # Another member still has the whole log.
     node.oldest = 0
     node.uploader(archive).fill()
     newcomer.tidy()
@@ -207,9 +213,10 @@ def test_a_gap_is_bridged_by_a_snapshot_and_filled_by_another_member(archive, no
 
 
 def test_days_of_uploads_keep_the_archive_small(archive, node):
-    """An upload is one request. Segments are merged, and the archive reaches back as far as it must and little more."""
+    """Over eight hours with an upload every ten seconds, an upload costs about one request, and segments are merged.
+    The archive reaches back the four hours that it must, and at most one more."""
     uploader = node.uploader(archive, archive_retain=4 * HOUR)
-    for number in range(1, 8 * 360 + 1):
+    for number in range(1, 8 * 360 + 1):  # 360 uploads per hour
         uploader.upload(node.write())
         if number % 60 == 0:
             uploader.tidy()
@@ -220,7 +227,8 @@ def test_days_of_uploads_keep_the_archive_small(archive, node):
 
 
 def test_merging_brings_back_nothing_that_was_pruned(archive, node):
-    """With rare writes, the first small segments are deleted before there are enough to merge."""
+    """If writes are so rare that small segments expire before there are enough to merge, merging doesn't upload them
+    again. With a write every two hours, and four hours retained, three to five states stay restorable."""
     uploader = node.uploader(archive, archive_retain=4 * HOUR)
     for number in range(1, upload.MERGE_AFTER + 2):
         uploader.upload(node.write(seconds=2 * HOUR))
@@ -229,7 +237,8 @@ def test_merging_brings_back_nothing_that_was_pruned(archive, node):
 
 
 def test_pruning_spares_the_newest_snapshot_and_its_log(archive, node):
-    """It uploads nothing, however long the dict is idle, and removes what a killed uploader has left."""
+    """However long the dict is idle, pruning keeps the newest snapshot and the segments after it, and uploads nothing.
+    It removes an unfinished file that a killed uploader has left."""
     uploader = node.uploader(archive, archive_retain=HOUR)
     for seconds in (HOUR, HOUR, 1, 1):
         uploader.upload(node.write(seconds=seconds))
@@ -243,10 +252,12 @@ def test_pruning_spares_the_newest_snapshot_and_its_log(archive, node):
 
 @pytest.mark.parametrize("wrong_by", [-100 * HOUR, 100 * HOUR])
 def test_a_wrong_clock_neither_shortens_the_archive_nor_lets_it_grow(archive, node, wrong_by):
-    """For one upload, the member that uploads has a clock that is off by days."""
+    """If the uploader's clock is off by days for one upload, while the archive's is right, the archive still keeps its
+    eight hours of states, and not many more."""
     archive.shared.now = lambda: node.time
     options = Options(archive_retain=8 * HOUR)
     for hour in range(1, 31):
+        # There is one write per hour. The last argument is the uploader's clock.
         uploader = Uploader(archive, node, options, lambda off=wrong_by * (hour == 10): node.time + off)
         uploader.upload(node.write(seconds=HOUR))
         uploader.tidy()
@@ -256,7 +267,8 @@ def test_a_wrong_clock_neither_shortens_the_archive_nor_lets_it_grow(archive, no
 @pytest.mark.parametrize("hours", [[10], range(10, 16)], ids=["once", "for several snapshots"])
 @pytest.mark.parametrize("wrong_by", [-1.8e9, -100 * HOUR, 100 * HOUR, 10_000 * HOUR])
 def test_a_wrong_clock_does_not_shorten_an_archive_that_shares_it(archive, node, wrong_by, hours):
-    """For a while, the stamps, the names and the times of the files are all wrong, as in a local folder."""
+    """If the node and the archive share a clock, as with a local folder, and it is wrong during these `hours`, the
+    archive still keeps its eight hours of states, and not many more."""
     archive.shared.now = lambda: node.time
     for hour in range(1, 31):
         off = wrong_by * (hour in hours)
@@ -269,6 +281,8 @@ def test_a_wrong_clock_does_not_shorten_an_archive_that_shares_it(archive, node,
 
 
 def test_a_long_log_gets_a_snapshot_if_the_node_can_make_one(archive, node, monkeypatch, caplog):
+    """If the archived log has grown long, a snapshot is uploaded. A node without disk space for one logs a warning, and
+    still uploads the log."""
     monkeypatch.setattr(upload, "LONG_LOG_BYTES", 10 * upload.ENTRY_BYTES)
     node.has_room = False
     node.uploader(archive).upload(node.write(10))
@@ -279,44 +293,51 @@ def test_a_long_log_gets_a_snapshot_if_the_node_can_make_one(archive, node, monk
 
 
 def test_a_full_archive_does_not_keep_the_node_making_snapshots(archive, node, monkeypatch):
-    """Here, a snapshot takes ten seconds to make."""
-    node.revision = 10**15
+    """After a snapshot could not be uploaded, the node rests before it makes another one."""
+    node.revision = 10**15  # as after a restore, so the archive needs a snapshot
     make = node.snapshot
     began = node.time
     monkeypatch.setattr(upload, "clock", lambda: node.time)
+    # Making a snapshot takes ten seconds, during which one entry is written.
     monkeypatch.setattr(node, "snapshot", lambda: node.write(seconds=10) and make())
     uploader = node.uploader(archive)
-    archive.shared.fails_at = 2
+    archive.shared.fails_at = 2  # the second request, which is the snapshot's upload
+    # The first attempt fails, and the second is refused without making a snapshot.
     for error in (OSError, ReplidictError):
         with pytest.raises(error):
             uploader.upload(1)
     assert node.time == began + 10
+
+    # A minute later, the upload succeeds.
     uploader.upload(node.write(seconds=60))
     assert restorable(archive, node) == [3]
 
 
 @pytest.mark.parametrize("lost", [slice(None), slice(1), slice(1, 2), slice(2, 3)])
 def test_files_that_disappear_are_replaced(archive, node, lost):
-    """Even if the dict is idle, and the node no longer has the entries."""
+    """If all files or any one of them disappear from the archive, `tidy` makes the latest state restorable again, even
+    if the dict is idle and the node no longer has the entries."""
     uploader = node.uploader(archive)
     for _ in range(3):
         uploader.upload(node.write())
     for name in sorted(archive.files)[lost]:
         del archive.files[name]
-    node.oldest = 3
+    node.oldest = 3  # all three entries are compacted
     uploader.tidy()
     assert restorable(archive, node)[-1] == 3
 
 
 def test_a_cluster_uploads_only_to_its_own_archive_or_that_of_its_ancestor(archive, node):
-    """A restored cluster gets a part of its own. The old one keeps to its part."""
+    """An unrelated cluster can't upload to an archive. A restored cluster gets a new folder in it, and the old cluster
+    keeps to its own. The old cluster can't upload to an archive that only the restored one has used."""
     node.uploader(archive).upload(node.write(2))
     before = dict(archive.files)
-    stranger = Node("b" * 32, node.cluster_id)
+    stranger = Node("b" * 32, node.cluster_id)  # another identity
     with pytest.raises(StorageError, match=r"another cluster.*replidict restore memory"):
         stranger.uploader(archive).upload(stranger.write(5))
     assert archive.files == before
 
+    # A restored cluster has the same identity, a new cluster id and a much higher revision.
     restored = Node(node.identity, "2" * 32, node.log, revision=10**15)
     elsewhere = Memory()
     for place in (archive, elsewhere):
@@ -325,7 +346,7 @@ def test_a_cluster_uploads_only_to_its_own_archive_or_that_of_its_ancestor(archi
         uploader.tidy()
     assert before.items() < archive.files.items() and restorable(archive, restored) == [3]
     node.uploader(archive).upload(node.write(5))
-    assert restorable(archive, restored) == [3]
+    assert restorable(archive, restored) == [3]  # readers still get the restored cluster
     with pytest.raises(StorageError, match="another cluster"):
         node.uploader(elsewhere).upload(1)
 
@@ -338,9 +359,12 @@ def read_part(archive, monkeypatch):
 
 @pytest.mark.parametrize("old_cluster", ["writes", "is idle"])
 def test_readers_get_the_latest_part_while_the_old_cluster_runs(archive, node, monkeypatch, caplog, old_cluster):
-    """The old cluster logs that. If it has uploaded since, readers are warned, because the new one may be a trial."""
+    """If a restored cluster uploads to the same archive while the old one still runs, readers get the restored
+    cluster's folder, and the old cluster logs that once. If the old one has uploaded since, readers are warned, because
+    the restore may be only a trial."""
     running = node.uploader(archive)
     running.upload(node.write(2))
+    # A restored cluster has the same identity, a new cluster id and a much higher revision.
     restored = Node(node.identity, "2" * 32, node.log, revision=10**15)
     restored.uploader(archive).upload(restored.write(seconds=0))
     if old_cluster == "writes":
@@ -349,23 +373,31 @@ def test_readers_get_the_latest_part_while_the_old_cluster_runs(archive, node, m
     for _ in range(2):
         running.tidy()
     assert archive.files == before and caplog.text.count("and not this cluster's in 0001-") == 1
-    assert read_part(archive, monkeypatch) == 2
+    assert read_part(archive, monkeypatch) == 2  # the number of the folder that readers get
     assert ("had started: memory/0001-" in caplog.text) == (old_cluster == "writes")
 
 
 def test_a_cluster_founded_over_an_unmounted_folder_does_not_hide_the_lost_one(archive, node, monkeypatch):
+    """A new cluster starts uploading while the archive's disk is unmounted, and continues after it is mounted again.
+    Readers then get an error that names both clusters' folders, until a restored cluster begins a later one."""
     node.uploader(archive).upload(node.write(2))
     mounted = dict(archive.files)
+
+    # The disk is unmounted, so the new cluster finds an empty archive.
     stranger = Node("0" * 32)
     archive.files.clear()
     uploader = stranger.uploader(archive)
     uploader.upload(stranger.write())
+
+    # The disk is mounted again.
     archive.files.clear()
     archive.files.update(mounted)
     uploader.upload(stranger.write())
     uploader.tidy()
     with pytest.raises(StorageError, match=r"memory/0001-0000.*memory/0001-aaaa"):
         read_part(archive, monkeypatch)
+
+    # The lost cluster is restored, and readers get its new folder, number 2.
     restored = Node(node.identity, "2" * 32, node.log, revision=10**15)
     restored.time = node.time + 60
     restored.uploader(archive).upload(restored.write())
@@ -374,30 +406,39 @@ def test_a_cluster_founded_over_an_unmounted_folder_does_not_hide_the_lost_one(a
 
 @pytest.mark.parametrize("written_since", [1, 9])
 def test_a_cluster_that_was_put_back_begins_a_new_part(archive, node, written_since):
-    """Its entries never mix with those that had the same indexes. A member that is merely behind keeps the part."""
+    """If a cluster is put back to old copies of its directories, it uses log indexes again, so it uploads to a new
+    folder of the archive. A member that is merely behind keeps using the old folder."""
     node.uploader(archive).upload(node.write(6))
+    # A member that has applied only 3 of the 6 archived entries uploads.
     node.behind = 3
     node.uploader(archive).upload(3)
     assert len(archive.folders()) == 1
+
+    # The cluster is put back to entry 3, and writes new entries in another term.
     del node.log[3:]
     node.terms = dict.fromkeys(range(4, 20), "another term")
     for _ in range(2):
         node.uploader(archive).upload(node.write(written_since))
+    # The new folder begins with a snapshot from the first of these uploads.
     assert len(archive.folders()) == 2 and restorable(archive, node) == between(3 + written_since, len(node.log))
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize(("damaged", "length"), [*product(range(3), [0, 30]), (0, 4096)])
 def test_a_file_that_was_cut_short_is_replaced(archive, node, damaged, length, is_restarted):
-    """It may be the snapshot or a segment. Until it is replaced, the archive doesn't count as up to date."""
-    node.revision = 10**15
+    """If the snapshot or a segment in the archive is truncated, `tidy` replaces it. Until that succeeds, the uploader
+    doesn't count the archive as restorable."""
+    node.revision = 10**15  # as after a restore, so the archive begins with a snapshot
     uploader = node.uploader(archive)
     for _ in range(3):
         uploader.upload(node.write())
+    # Truncate one of the three files.
     name = sorted(archive.files)[damaged]
     cut = archive.files[name][:length]
     archive.files[name] = cut
     uploader = node.uploader(archive) if is_restarted else uploader
+
+    # The node has no disk space for a new snapshot, so the damaged file stays.
     node.has_room = False
     with pytest.raises(ReplidictError):
         uploader.tidy()
@@ -409,7 +450,8 @@ def test_a_file_that_was_cut_short_is_replaced(archive, node, damaged, length, i
 
 @pytest.mark.parametrize("has_history", [False, True])
 def test_the_segments_of_short_runs_are_merged(archive, node, has_history):
-    """Each run uploads one segment, and knows nothing of the earlier runs."""
+    """If a program runs 200 times, and each run uploads one small segment, later runs merge those segments. That works
+    even if the node no longer has the old entries."""
     for _ in range(200):
         node.oldest = 0 if has_history else len(node.log)
         uploader = node.uploader(archive)
@@ -419,7 +461,8 @@ def test_the_segments_of_short_runs_are_merged(archive, node, has_history):
 
 
 def test_short_runs_also_check_the_older_segments(archive, node):
-    """Each run reads only a few segments, and doesn't know which ones the earlier runs have read."""
+    """A truncated old segment is found and replaced even if the program only runs briefly. Each run checks only
+    `CHECK_AT_ONCE` segments, and doesn't know which ones earlier runs have checked."""
     for _ in range(upload.CHECK_AT_ONCE + 1):
         node.uploader(archive).upload(node.write())
     name = min(archive.files)

@@ -176,19 +176,26 @@ def test_numbers_in_a_url_are_numbers_unless_they_are_credentials():
 
 
 def test_sftp_connects_again_and_leaves_no_connection_open(sftp, tmp_path):
-    """The server may end a connection, refuse a password or a write, or show another key than `known_hosts` has."""
+    """An SFTP archive reconnects after the server has ended its connection. A failed write, a wrong password and a
+    changed host key raise `OSError`, and no connection is left open."""
     url, sessions = sftp
     place = place_at(url)
     place.write("a", b"1")
     assert (tmp_path / "dict").stat().st_mode & 0o077 == 0
+
+    # The server ends the connection.
     sessions[0].close()
     wait_until(lambda: not place._system._opened[0].is_connected(), "the client has noticed")
     assert place.read("a") == b"1"
+
+    # A file can't replace a folder.
     with pytest.raises(OSError):
         place.sub("folder").write("a", b"2")
         place.write("folder", b"2")
     with pytest.raises(OSError, match="Authentication"):
-        place_at(url.replace("word", "")).names()
+        place_at(url.replace("word", "")).names()  # a wrong password
+
+    # known_hosts lists another key for the server.
     key = paramiko.ECDSAKey.generate()
     (tmp_path / ".ssh/known_hosts").write_text(f"[127.0.0.1]:{urlsplit(url).port} {key.get_name()} {key.get_base64()}")
     with pytest.raises(OSError, match="has changed"):
@@ -206,12 +213,14 @@ def test_a_program_that_never_closes_its_dict_uploads_by_sftp(sftp, tmp_path):
 
 @pytest.mark.parametrize(("home", "remedy"), [(".", "ssh-keygen -R"), ("missing", "restart this process")])
 def test_a_changed_host_key_is_refused(tmp_path, monkeypatch, home, remedy):
-    """The first key is trusted. If it can't be saved, the process remembers it."""
+    """An SFTP server's first host key is trusted, and a different one is refused before any login. If the key can't be
+    saved, because the home directory is missing, the process remembers it."""
     monkeypatch.setenv("HOME", str(tmp_path / home))
     monkeypatch.setattr("replidict.storage.archive.host_keys._unsaved", {})
     with sftp_server(tmp_path) as (url, _):
         place_at(url).write("file", b"1")
         assert place_at(url).read("file") == b"1"
+    # A new server on the same port has another key.
     with sftp_server(tmp_path, urlsplit(url).port) as (_, sessions):
         with pytest.raises(OSError, match=f"host key .* has changed.*{remedy}"):
             place_at(url).read("file")
@@ -219,7 +228,8 @@ def test_a_changed_host_key_is_refused(tmp_path, monkeypatch, home, remedy):
 
 
 def test_a_host_key_is_appended_to_known_hosts(sftp, tmp_path):
-    """What the file had is kept, even without a final newline. `reject` accepts only a host that is listed."""
+    """A new host key is appended to known_hosts, even if that file lacks a final newline. With
+    `host_key_policy=reject`, the host is accepted only once it is listed."""
     url, _ = sftp
     known_hosts = tmp_path / ".ssh" / "known_hosts"
     known_hosts.parent.mkdir()
