@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import random
 import shutil
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -259,6 +260,27 @@ def test_a_snapshot_is_not_installed_if_the_log_has_caught_up_during_its_check(s
         assert node.settle().installed
         assert (node.engine.log.last_index, node.engine.snapshots.installed) == (last, 0)
         assert not (tmp_path / "f" / "incoming.snapshot").exists()
+
+
+def test_a_complete_snapshot_is_answered_although_the_log_overtakes_it(source: Source, tmp_path: Path) -> None:
+    """A follower that applies the same entries from the log while it checks a snapshot still answers the leader."""
+    last = source.made[0].index
+    entries = [Entry(index, 1, NO_OP) for index in range(1, last + 1)]
+    may_finish = threading.Event()
+    real_load = snapshot.load
+
+    def slow_load(*arguments: Any) -> Any:
+        may_finish.wait(60)
+        return real_load(*arguments)
+
+    with follower(tmp_path / "f") as node, patch.object(snapshot, "load", slow_load):
+        for chunk in source.chunks():
+            node.receive(chunk)
+        node.receive(AppendEntries(1, 0, 0, last, entries))
+        node.node.step()
+        assert node.engine.state.last_applied == last
+        may_finish.set()
+        assert node.settle().installed
 
 
 def test_a_snapshot_replaces_entries_of_another_term(source: Source, tmp_path: Path) -> None:
