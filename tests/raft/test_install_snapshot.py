@@ -20,7 +20,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from replidict.errors import ReplidictError, StorageError
-from replidict.fsm.commands import NO_OP
+from replidict.fsm.commands import NO_OP, Configuration, encode
 from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.messages.peer_messages import (
     AppendEntries,
@@ -295,6 +295,16 @@ def test_a_snapshot_replaces_entries_of_another_term(source: Source, tmp_path: P
         assert (node.content, node.engine.log.last_index) == (source.contents[0], last)
     with follower(tmp_path / "f") as restarted:
         assert (restarted.content, restarted.engine.log.last_index) == (source.contents[0], last)
+
+
+def test_a_snapshot_brings_its_own_configuration(source: Source, tmp_path: Path) -> None:
+    """A configuration in the log that a snapshot replaces is no longer in force, and its new member is dropped."""
+    with follower(tmp_path / "f") as node:
+        command = encode(Configuration([*ADDRESSES, "d:1"], [], {}, []))
+        node.receive(AppendEntries(1, 0, 0, 0, [Entry(1, 1, command)]))
+        assert "d:1" in node.engine.peers
+        assert node.get(source.chunks()).installed
+        assert node.engine.state.members.voters == {"a:1", *node.engine.peers} == set(ADDRESSES)
 
 
 def test_a_repeated_or_stale_snapshot_is_no_news(source: Source, tmp_path: Path) -> None:
