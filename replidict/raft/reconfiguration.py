@@ -506,7 +506,7 @@ class Reconfiguration:
             answer("done", "")
         elif address is not None and address not in state.members.voters:
             answer("never", f"{address} is not a voter; the voters are {', '.join(sorted(state.members.voters))}")
-        elif address is None and state.is_only_voter:
+        elif state.is_only_voter:
             answer("never", f"{state.address} is the only voter: there is nobody to hand over to")
         elif self._transfer.begin(address):
             names_target = address is not None
