@@ -260,6 +260,15 @@ def test_the_leader_makes_the_change_that_a_follower_asks_for() -> None:
         assert a.sent_to("b") == [ChangeReply(2, 7, "done", "")]
 
 
+def test_a_change_is_lost_if_its_leader_steps_down_within_its_term() -> None:
+    """A leader that is cut off from the majority may never see a new term, so its caller doesn't wait for one."""
+    with a_leader() as a:
+        replies = ask(a, AddMember("d:1", True))
+        a.elections.step_down(a.state.term)
+        a.reconfiguration.settle()
+        assert verdicts(replies) == ["lost"]
+
+
 def test_a_change_of_an_earlier_term_is_lost_even_if_its_leader_is_elected_again() -> None:
     """A pending change is reported as lost if its leader was deposed, even if that node is elected again. Another
     leader may have removed the entry in between."""
@@ -327,6 +336,14 @@ def test_the_leaders_own_changes_are_made_one_at_a_time() -> None:
         assert a.state.members.learners == {"d:1"}
 
 
+def test_a_learner_does_not_promote_itself() -> None:
+    """Only the leader promotes learners."""
+    with a_node("1") as a:
+        configure(a, voters=frozenset({"b:1", "c:1"}), learners=frozenset({"a:1"}))
+        a.reconfiguration.tick()
+        assert (a.state.members.learners, a.terms) == ({"a:1"}, "1")
+
+
 def test_a_peer_without_entries_or_in_the_middle_of_a_snapshot_is_not_up_to_date() -> None:
     """A peer isn't up to date if it has no entries (`b`) or is receiving a snapshot (`c`), even while a new leader
     knows of no committed entry that the peer could lack."""
@@ -387,6 +404,14 @@ def test_a_member_that_has_moved_keeps_its_name(change: AddMember, answers: list
         a.state.store.member.set_address("id-c", "c:2")
         assert verdicts(ask(a, change)) == answers
         assert a.state.members.learners == learners
+
+
+def test_any_node_can_join_at_an_address_that_is_not_a_members() -> None:
+    """It doesn't matter that the leader has once seen another node there."""
+    with a_leader() as a:
+        a.state.store.member.set_first_seen({"d:1": "an earlier d"})
+        assert ask(a, AddMember("d:1", True, "id-d")) == []
+        assert a.state.members.node_ids["d:1"] == "id-d"
 
 
 def test_a_member_is_recognized_in_another_spelling() -> None:
