@@ -45,7 +45,10 @@ def changes(node: ast.AST) -> Iterator[Change]:
             for operand in operands:
                 others = [each for each in operands if each is not operand]
                 rest = others[0] if len(others) == 1 else ast.BoolOp(operator, others)
-                yield Change(f"without {quoted(operand)}", rest, operand, when=(isinstance(operator, ast.Or),))
+                # An operand matters if it ends the evaluation. A default, as in `x or 0.0`, always does.
+                is_default = isinstance(operand, ast.Constant)
+                when = (False, True) if is_default else (isinstance(operator, ast.Or),)
+                yield Change(f"without {quoted(operand)}", rest, operand, when)
         case ast.Compare(left, operators, comparators):
             for old in operators:
                 if other := OTHER_EDGE.get(type(old)):
