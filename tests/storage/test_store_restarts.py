@@ -6,6 +6,7 @@ import shutil
 import sqlite3
 from contextlib import closing
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -17,7 +18,9 @@ from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.messages.peer_messages import Entry
 from replidict.storage import schema
 from replidict.storage.directory import FILE_NAME
+from replidict.storage.lost_files import FilesLostError
 from replidict.storage.snapshot import Snapshot
+from replidict.storage.state import journal, state_table
 from replidict.storage.store import Store
 from replidict.version import LEVEL
 from tests.support.storage import (
@@ -115,7 +118,8 @@ def test_nothing_is_written_after_a_failed_commit(tmp_path: Path, snapshot: Snap
     with pytest.raises(StorageError, match="disk I/O error"):
         node.install(snapshot)
     node.close()
-    assert (node.wrapped.statements, caplog.text) == ([], "")
+    assert node.wrapped.statements == []
+    assert str(node.file) not in caplog.text, "the error is not reported again"
 
 
 def test_a_store_works_without_a_mark_or_a_state_machine(tmp_path: Path, snapshot: Snapshot) -> None:
@@ -129,6 +133,7 @@ def test_a_store_works_without_a_mark_or_a_state_machine(tmp_path: Path, snapsho
         store.install(snapshot.path.as_uri())
         store.applied = replace(store.applied, digest=b"")
         store.close()
+        assert store.file.failure is None
         with pytest.raises(sqlite3.ProgrammingError, match="closed"):
             connection.execute("SELECT 1")
     with open_rig(tmp_path / "node") as restarted:
@@ -160,16 +165,78 @@ def test_a_small_entry_that_raises_the_level_upgrades_the_file_atomically(tmp_pa
         assert restarted.log.last_index == 2
 
 
-def test_a_failed_commit_of_many_entries_stores_none(tmp_path: Path) -> None:
-    """Entries that need several statements are one transaction, even if they are tiny."""
+@pytest.mark.parametrize("change", ["many entries", "a term", "a truncation"])
+def test_a_failed_commit_of_several_statements_stores_nothing(tmp_path: Path, change: str) -> None:
+    """Even tiny entries need a transaction if there are many, or if they come with a new term or a truncation."""
     node = Rig(tmp_path, wrap=Failing)
     node.put("k", 1)
-    node.log.append([Entry(3 + number, 1, cmd.NO_OP) for number in range(schema.ONE_STATEMENT + 1)])
+    before = node.everything()
+    if change == "a term":
+        node.store.member.set_vote(2, None)
+    elif change == "a truncation":
+        node.log.truncate(2)
+    for _ in range(schema.ONE_STATEMENT + 1 if change == "many entries" else 1):
+        node.log.append([Entry(node.log.last_index + 1, node.store.member.term, cmd.NO_OP)])
     node.wrapped.fails = "COMMIT"
     with pytest.raises(StorageError):
         node.store.commit()
     with crash_and_reopen(node) as restarted:
-        assert restarted.log.last_index == 2
+        assert restarted.everything() == before
+
+
+def test_a_log_that_begins_after_the_state_is_refused(tmp_path: Path) -> None:
+    """Even the only voter refuses a file that has lost entries before its state table included them."""
+    node = Rig(tmp_path)
+    node.store.file.put_metadata(log_start=schema.LogStart(5, 0))
+    with pytest.raises(DamagedStorageError, match="the state is at index 0"):
+        crash_and_reopen(node)
+
+
+def test_preloading_finds_a_damaged_state(tmp_path: Path) -> None:
+    """Damage in the state table is reported before the node starts, while it can still be repaired."""
+    with open_rig(tmp_path) as node:
+        node.put("k", 1)
+        node.store.flush()
+        node.connection.execute("UPDATE state SET crc = 0")
+        with pytest.raises(DamagedStorageError, match="checksum"):
+            node.store.preload()
+
+
+def test_a_restart_reads_the_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Values that are only in the journal survive a crash. Opening an intact file writes nothing."""
+    monkeypatch.setattr(journal, "LARGE_KEYS", 1)
+    node = raise_feature_level(Rig(tmp_path), LEVEL)
+    for value, numbers in enumerate([range(1000), range(0, 1000, 100)]):
+        node.perform(*[put(number, value) for number in numbers])
+        node.store.write_changes()
+    assert node.store.journal.rows
+    with crash_and_reopen(node) as restarted:
+        assert (restarted.content(), restarted.store.file.commits) == (node.content(), 0)
+
+
+def test_compaction_deletes_entries_from_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A routine step of the state table deletes the entries that it includes, and their large values that are no longer
+    needed. A restart finds the shortened log."""
+    monkeypatch.setattr(state_table, "GATHER_ENTRIES", 4)
+    node = raise_feature_level(Rig(tmp_path))
+    node.put("k", LARGE)
+    assert len(node.connection.execute("SELECT id FROM large_value").fetchall()) == 1
+    node.put("k", 1)
+    node.store.update_table()
+    assert node.connection.execute("SELECT idx FROM log UNION SELECT id FROM large_value").fetchall() == []
+    with crash_and_reopen(node) as restarted:
+        assert (restarted.content(), restarted.log.start.index) == ({"k": 1}, 4)
+
+
+def test_files_that_are_lost_before_tidying_can_be_rescued(tmp_path: Path) -> None:
+    """If freeing disk space is the first to notice that the files are lost, the file doesn't count as failed."""
+    with open_rig(tmp_path) as node:
+        node.append(put("k", 1))
+        node.store.file.open_files = mock.Mock(**{"check_quickly.side_effect": FilesLostError("the files are lost")})
+        with pytest.raises(FilesLostError):
+            node.store.tidy()
+        node.store.rescue(commit_index=0)
+        assert node.log.durable_index == 2
 
 
 # -- snapshots ------------------------------------------------------------------------------------------------------

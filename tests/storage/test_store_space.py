@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -56,11 +57,11 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 @pytest.fixture
 def node(tmp_path: Path, disk: SimpleNamespace) -> Iterator[Rig]:
     """A node that measures `disk`, and normally keeps 100 log entries."""
-    with open_rig(tmp_path / "node", log_retain=100, wrap=Failing) as node:
-        node.store.file.space = DiskSpace(node.connection, node.file)
-        raise_feature_level(node, 3)
-        node.store.measure()
-        yield node
+    node = raise_feature_level(Rig(tmp_path / "node", log_retain=100, wrap=Failing), 3)
+    node.store.file.space = DiskSpace(node.connection, node.file)
+    node.store.measure()
+    yield node
+    node.close_files()
 
 
 def has_key_in_database_file(node: Rig, key: str) -> bool:
@@ -236,15 +237,68 @@ def test_a_routine_step_on_a_full_disk_finishes_its_overwrites(
     node: Rig, disk: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Overwrites that don't fit into a step are made before the next step, so they can't replace a later value."""
-    keys = [encode_key(number) for number in range(state_table.BATCH_ROWS + 1)]
+    keys = [encode_key(f"k{number}") for number in range(state_table.BATCH_ROWS + 1)]
     node.perform(cmd.Update([(key, b"\x01") for key in keys]))
     node.store.write_changes()
     monkeypatch.setattr(state_table, "GATHER_ENTRIES", 1)
     disk.free = MIB
     node.perform(cmd.Update([(key, b"\x02") for key in keys]))
-    node.put(0, 3)
+    node.put("k0", 3)
     node.store.update_table()
-    node.put(1, 4)
+    node.put("k1", 4)
     node.store.write_changes()
     with open_rig(copy_node_files(tmp_path / "node", tmp_path / "crashed")) as restarted:
         assert restarted.content() == node.content()
+
+
+def test_a_restart_finishes_the_overwrites_that_a_crash_interrupted(
+    node: Rig, disk: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Overwrites that a full disk has postponed are made at once, or else at the next start, before any later write."""
+    keys = [encode_key(f"k{number}") for number in range(state_table.BATCH_ROWS + 1)]
+    crashed = tmp_path / "crashed"
+    node.perform(cmd.Update([(key, b"\x01") for key in keys]))
+    node.store.write_changes()
+    disk.free = MIB
+    node.perform(cmd.Update([(key, b"\x02") for key in keys]))
+    monkeypatch.setattr(node.store, "checkpoint", lambda: copy_node_files(tmp_path / "node", crashed))
+    node.store.write_changes()
+    assert not state_table.unfinished(node.connection)
+    with open_rig(crashed) as restarted:
+        restarted.put("k0", 3)
+    with open_rig(crashed) as restarted:
+        assert restarted.content() == node.content() | {"k0": 3}
+
+
+# -- opening and closing --------------------------------------------------------------------------------------------
+
+
+def test_a_node_that_starts_on_a_full_disk_refuses_its_first_value(node: Rig, disk: SimpleNamespace) -> None:
+    """The disk is measured as soon as the store knows its path."""
+    disk.room = 0
+    node.store.attach(node.file, node.connection.wal, mock.Mock())
+    assert not node.store.has_room(1)
+
+
+def test_closing_uses_the_ballast_if_the_disk_has_just_filled_up(
+    node: Rig, disk: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The reserved space is released before the last changes are written to the state table."""
+    statements = node.wrapped.statements
+    monkeypatch.setattr(disk_space, "release_ballast", lambda directory: statements.append("release"))
+    disk.free = MIB
+    statements.clear()
+    node.store.close()
+    assert statements.index("release") < statements.index("BEGIN IMMEDIATE")
+
+
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_closing_shortens_the_file_only_after_a_complete_checkpoint(
+    node: Rig, monkeypatch: pytest.MonkeyPatch, is_complete: bool
+) -> None:
+    """The unused end of the file is given back, unless a reader may still need pages there."""
+    drop_tail = mock.Mock()
+    monkeypatch.setattr(node.store.file.space, "drop_tail", drop_tail)
+    monkeypatch.setattr(node.store.file, "checkpoint", lambda: is_complete)
+    node.store.close()
+    assert drop_tail.called is is_complete
