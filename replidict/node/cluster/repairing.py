@@ -80,7 +80,8 @@ class Repairer:
 
     def _run(self, repair: Repair, security: Security) -> None:
         """Ask the leader, and do what its verdict allows, until the repair is complete. Meanwhile, answer the leader's
-        calls to this node's address. Raises `RepairRefusedError` after the timeout."""
+        calls to this node's address. Raises `RepairRefusedError` after the timeout. The node catches up later, with no
+        time limit."""
         settings = self._settings
         old_node = repair.record.old
         address = named_among([old_node.address], settings.address)
