@@ -271,14 +271,18 @@ def test_an_older_snapshot_does_not_undo_a_change_of_the_members(tmp_path: Path,
         assert restarted.store.member.members == members
 
 
-def test_a_copy_from_before_a_snapshot_is_refused(tmp_path: Path, snapshot: Snapshot) -> None:
-    """A node acknowledges a snapshot like log entries, so a database that lacks the snapshot has lost data."""
+def test_a_database_that_has_lost_a_snapshot_is_refused(tmp_path: Path) -> None:
+    """A node acknowledges a snapshot like log entries, so a database that lacks the snapshot has lost data. This
+    is noticed even at the lowest feature level."""
+    with open_rig(tmp_path / "source") as source:
+        source.put_many("k", 5)
+        snapshot = source.snapshot(tmp_path / "snapshot")
     with open_rig(tmp_path / "node") as node:
         node.put("k", 1)
         old = copy_node_files(tmp_path / "node", tmp_path / "old")
         node.install(snapshot)
-    shutil.copy(tmp_path / "node" / "mark", old)
-    with pytest.raises(DamagedStorageError, match="already acknowledged"):
+        shutil.copy(tmp_path / "node" / "mark", old)
+    with pytest.raises(DamagedStorageError, match=f"already acknowledged {snapshot.index}"):
         Rig(old)
 
 
