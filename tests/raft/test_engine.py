@@ -382,6 +382,22 @@ def test_a_follower_applies_a_whole_backlog_without_a_timer(a: Rig, monkeypatch:
     a.listener.on_outcome.assert_not_called()
 
 
+def test_a_follower_applies_as_much_per_step_as_a_leader(a: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A busy leader applies two batches in each step. A follower that applied only one might never catch up."""
+    monkeypatch.setattr(replidict.raft.engine, "APPLY_AT_ONCE", 2)
+    a.engine.on_message(B, msg.AppendEntries(1, 0, 0, 6, entries("111111")))
+    a.engine.replicate()
+    assert a.machine.applied_index == 4
+
+
+def test_the_node_hears_of_changed_system_rows(a: Rig) -> None:
+    """Leases, locks and the feature level are system rows. The node must learn when an entry changes one of them."""
+    command = cmd.encode(cmd.RaiseLevel(2, "0" * 32))
+    a.receive(B, msg.AppendEntries(1, 0, 0, 1, [msg.Entry(1, 1, command)]))
+    (changes,) = a.listener.on_changes.call_args.args
+    assert "level" in changes.system_rows
+
+
 def test_applying_pauses_after_many_changes(a: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     """Entries that change many rows are applied one at a time, so that heartbeats are not delayed."""
     a.follow("111")
@@ -768,6 +784,18 @@ def test_a_node_that_enters_a_cluster_works_with_its_members(start: Start) -> No
     a.run()
     a.transport.tick.assert_called()  # this is when the transport connects
     assert a.state.members.voters == set(a.engine.peers) == {B, C}
+
+
+def test_full_steps_measure_a_lost_members_silence(start: Start) -> None:
+    """With `discover`, the leader counts how long a member has been silent, so that it can replace that member."""
+    a = start(DISCOVERED)
+    a.lead()
+    a.engine.on_disconnected(Node(C))
+    for _ in range(4):
+        a.now += TIMEOUT / 2
+        a.receive(B, msg.AppendReply(1, True, 1))
+        a.engine.step()
+    assert a.engine.peers[B].silence < a.engine.peers[C].silence
 
 
 def test_silence_is_forgotten_when_a_cluster_stops_using_discover(start: Start) -> None:

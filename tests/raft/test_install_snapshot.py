@@ -307,6 +307,15 @@ def test_a_snapshot_brings_its_own_configuration(source: Source, tmp_path: Path)
         assert node.engine.state.members.voters == {"a:1", *node.engine.peers} == set(ADDRESSES)
 
 
+def test_observers_are_told_of_a_snapshot(source: Source, tmp_path: Path) -> None:
+    """Whoever follows the node's changes must learn that a snapshot has skipped some of them."""
+    with follower(tmp_path / "f") as node:
+        observer = Mock()
+        node.node.observers = [observer]
+        assert node.get(source.chunks()).installed
+        observer.on_snapshot_installed.assert_called_once()
+
+
 def test_a_repeated_or_stale_snapshot_is_no_news(source: Source, tmp_path: Path) -> None:
     """A snapshot that is not newer than the state is acknowledged, but not installed: the state never goes back
     (E6)."""
