@@ -50,9 +50,8 @@ def changes(node: ast.AST) -> Iterator[Change]:
                 when = (False, True) if is_default else (isinstance(operator, ast.Or),)
                 yield Change(f"without {quoted(operand)}", rest, operand, when)
         case ast.Compare(left, operators, comparators):
-            for old in operators:
+            for position, old in enumerate(operators):
                 if other := OTHER_EDGE.get(type(old)):
-                    position = operators.index(old)
                     edge = ast.Compare(left, [*operators[:position], other(), *operators[position + 1 :]], comparators)
                     yield Change(f"edge {quoted(edge)}", edge, node)
         case ast.BinOp(left, ast.Add() | ast.Sub(), ast.Constant(1)):
