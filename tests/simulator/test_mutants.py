@@ -17,7 +17,7 @@ FOUND_BY = {
     "a-counter-keeps-its-time": 1, "change-in-a-term-of-ones-own": 1, "check-a-snapshot": 9,
     "delete-only-from-a-conflict": 1, "fences-are-compared": 6, "forget-the-clock-of-a-last-life": 13,
     "granted-to-one": 1, "hand-over-before-leaving": 1, "in-force-after-a-restart": 1, "in-force-when-appended": 1,
-    "keys-before-answers": 5, "learners-do-not-count": 1, "learners-first": 1, "never-go-back-to-older-members": 1,
+    "keys-before-answers": 5, "learners-do-not-count": 1, "learners-first": 1, "never-go-back-to-older-members": 2,
     "no-updates-from-a-node-that-is-behind": 2, "one-change-at-a-time": 1, "one-vote-a-term": 2,
     "operations-never-raise": 1, "queries-wait-for-the-read-index": 2, "refuse-before-it-is-proposed": 4,
     "refuse-only-what-was-not-sent": 2, "remember-what-was-dropped": 2, "resumed-copies-follow-their-leases": 1,
