@@ -748,6 +748,17 @@ def test_an_applied_configuration_is_stored_and_announced(a: Rig) -> None:
     assert set(a.engine.peers) == {B}
 
 
+def test_an_uncommitted_configuration_is_not_announced(a: Rig) -> None:
+    """A peer that connects is told the committed members, even if the log has a later configuration. The peer adopts
+    the list for good, whereas the next leader may still replace an uncommitted entry."""
+    a.follow("1")
+    a.receive(B, msg.AppendEntries(1, 1, 1, 1, [configuration(2, A, B, C, D)]))
+    assert a.state.members.voters == {A, B, C, D}
+    a.engine.on_disconnected(Node(C))
+    a.connect(C)
+    assert [(message.index, message.voters) for message in a.sent(C, MembersAre)] == [(0, [A, B, C])]
+
+
 def test_a_reported_configuration_never_goes_back(a: Rig) -> None:
     """A follower stores a newer list of members and keeps its leader. Older lists and entries don't replace it."""
     a.follow("1")

@@ -336,6 +336,20 @@ def test_the_leaders_own_changes_are_made_one_at_a_time() -> None:
         assert a.state.members.learners == {"d:1"}
 
 
+def test_no_promotion_before_an_entry_of_the_own_term_is_committed() -> None:
+    """A new leader promotes no learner until it has committed an entry of its own term. An earlier leader may have
+    begun another change, and the two majorities need not overlap (correction of July 2015 to 4.1)."""
+    with a_leader(committed=False) as a:
+        # The learner has the whole log. The voter `b` answers, but lacks entry 3, the first of this term.
+        add_learner(a, "d", 3)
+        a.replication.on_append_reply(a.peer("b"), AppendReply(2, True, 2, round=1))
+        a.reconfiguration.tick()
+        assert a.state.members.learners == {"d:1"}
+        commit_all(a)
+        a.reconfiguration.tick()
+        assert "d:1" in a.state.members.voters
+
+
 def test_a_learner_does_not_promote_itself() -> None:
     """Only the leader promotes learners."""
     with a_node("1") as a:

@@ -175,6 +175,21 @@ def test_timeout_now(sender: str, term: int, stands: bool) -> None:
         assert a.sent_to("c") == ([RequestVote(6, 2, 1, transfer=True)] if stands else [])
 
 
+def test_votes_of_an_earlier_election_do_not_count_in_a_transfer() -> None:
+    """A former leader that is asked to take over needs a majority of new votes (3.10). The request may have been
+    delayed, and with its old votes the node could lead without the entries that were committed since."""
+    with a_node("11", term=5) as a:
+        # The node wins term 6 with the vote of `c`. Then `b` leads term 7, and hands over.
+        a.elections._become_candidate(transfer=False)
+        a.receive(a.elections.on_vote_reply, "c", VoteReply(6, True, False, 6))
+        assert a.state.is_leader
+        a.elections.follow(a.peer("b"), 7)
+        a.receive(a.elections.on_timeout_now, "b", TimeoutNow(7))
+        assert (a.state.role, a.state.term) == (Role.CANDIDATE, 8)
+        a.receive(a.elections.on_vote_reply, "b", VoteReply(8, True, False, 8))
+        assert a.state.is_leader
+
+
 @pytest.mark.parametrize(("has_led", "abstains"), [(False, True), (True, False)])
 def test_who_is_told_that_it_is_superseded_abstains(has_led: bool, abstains: bool) -> None:
     """When a node is told that its cluster was recovered elsewhere, it abstains from elections for a while, unless it
