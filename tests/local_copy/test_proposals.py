@@ -781,6 +781,41 @@ def test_a_write_that_is_given_up_while_its_batch_is_made_is_left_out(p: Process
     assert (was_never_sent, p.content) == ([True], {"other": 1})
 
 
+def test_a_write_that_the_node_takes_during_give_up_is_not_falsely_reported_as_unsent(p: Process) -> None:
+    """If the node takes a step after `give_up` has found a write unsent, but before it has removed the write from the
+    queue, the caller is not told that an applied write was never sent.
+    """
+
+    class Queue(deque[Write]):
+        """Lets the node send and commit what is queued, right before `give_up` removes a write."""
+
+        def remove(self, write: Write) -> None:
+            p.settle()
+            super().remove(write)
+
+    with patch.object(p.proposals, "_queue", Queue()):
+        write = p.count()
+        p.submit(put("other", 1))
+        was_never_sent = p.proposals.give_up(write)
+    assert "other" in p.content, "the node took a step during give_up"
+    assert not (was_never_sent and "counter" in p.content)
+
+
+def test_a_write_that_could_not_be_resent_still_counts_as_sent(p: Process) -> None:
+    """If a write was applied through a snapshot and its batch can't be resent, a caller that gives up is not told that
+    the write was never sent. The next write is applied, and gets its own result.
+    """
+    (write,), commands = p.send_batches(1)
+    p.install_snapshot(*commands)
+    p.leader.accepts = lambda command: False
+    assert p.step() == []
+    assert not p.proposals.give_up(write)
+    p.leader.accepts = lambda command: True
+    later = p.count()
+    p.settle()
+    assert (outcomes(later), p.content) == ([2], {"counter": 2})
+
+
 def test_a_write_that_is_queued_again_can_be_taken_back(p: Process) -> None:
     """A write that waits for a new session is certainly not applied yet, so it can be recalled."""
     (write,), commands = p.send_batches(1)

@@ -61,6 +61,18 @@ def test_a_restart_knows_what_was_committed(tmp_path: Path, in_log: int, in_mark
         assert restarted.store.committed == 2
 
 
+def test_tidying_does_not_mark_an_entry_as_committed(tmp_path: Path) -> None:
+    """Freeing disk space stores the pending entries, but doesn't count them as committed. Otherwise a restarted node
+    would apply an entry that a new leader may have replaced."""
+    node = Rig(tmp_path)
+    node.put("k", 1)
+    (uncommitted,) = node.append(put("k", 2))
+    node.store.tidy()
+    with crash_and_reopen(node) as restarted:
+        assert restarted.log.last_index == uncommitted.index
+        assert restarted.store.committed < uncommitted.index
+
+
 def test_a_log_that_ends_before_its_commit_index_is_refused(tmp_path: Path) -> None:
     """Even without the high-water mark, a node notices that its log has lost a committed entry."""
     with open_rig(tmp_path / "node") as node:
