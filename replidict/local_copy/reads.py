@@ -123,7 +123,7 @@ class Reads:
         """Reads that wait until this copy has applied the log up to their read index. This is a heap of (read index,
         number of the request, reads), so the lowest read index comes first."""
         self._retry_at = -inf  # when to ask again, after a request that found no leader
-        self._term = 0  # the term in which the last read index arrived
+        self._term = 0  # the term of the read indexes in `confirmed`
         self.ahead = False
         """Whether the next entry is a `Tick` whose expired keys are already hidden from readers."""
         self.called = False
@@ -171,16 +171,19 @@ class Reads:
         if reads:
             number = next(self._request_numbers)
             self._asked[number] = reads
-            self._consensus.read_index.ask(partial(self._on_read_index, number))
+            self._consensus.read_index.ask(partial(self._on_read_index, number, self._consensus.state.term))
 
-    def _on_read_index(self, number: int, index: int | None) -> None:
-        """Handle the answer to a request for a read index. `index` is None if no leader could be asked."""
+    def _on_read_index(self, number: int, term: int, index: int | None) -> None:
+        """Handle the answer to a request for a read index that was made in `term`. `index` is None if no leader could
+        be asked."""
         reads = self._asked.pop(number, [])  # `stop` may have failed them
         if index is None:
             self.new.extendleft(reversed(reads))
             self._retry_at = self._consensus.clock() + RETRY_PAUSE
+        elif term != self._consensus.state.term:  # the entry at that index may have been lost, so ask again
+            self.new.extendleft(reversed(reads))
         else:
-            self._term = self._consensus.state.term
+            self._term = term
             heapq.heappush(self.confirmed, (index, number, reads))
 
     @property

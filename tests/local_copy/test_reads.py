@@ -143,6 +143,21 @@ def test_a_read_asks_again_if_the_term_changes(copy: Copy) -> None:
     assert copy.step(last_applied=7) == reads
 
 
+def test_an_index_that_arrives_after_its_term_has_ended_is_not_used(copy: Copy) -> None:
+    """The old leader's answer may arrive just after the news of a new term, and the new leader's log may never reach
+    that index. So its read asks again, and so do the reads that had their index already.
+    """
+    earlier = copy.read_at(9)
+    late = copy.submit()
+    copy.step()
+    copy.state.term = 2
+    copy.requests[1](9)
+    assert copy.step(last_applied=6) == []
+    (answer,) = copy.requests[2:]
+    answer(7)
+    assert set(copy.step(last_applied=7)) == {earlier, late}
+
+
 def test_only_plain_reads_continue_once_the_expired_keys_are_hidden(copy: Copy) -> None:
     """When the copy has hidden the expired keys ahead of the `Tick` at index 5, a plain read for that index continues.
     A read with `applied=True` also needs the revision and the locks, so it waits until the `Tick` is applied.
