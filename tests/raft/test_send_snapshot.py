@@ -387,6 +387,22 @@ def test_a_discarded_snapshot_is_replaced_by_a_checked_one(a: Parts, create: Moc
     assert [call.kwargs["checked"] for call in create.call_args_list] == [True, True]
 
 
+def test_old_history_gives_way_to_a_new_snapshot(a: Parts, create: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A leader whose disk is too full for a snapshot first has its history deleted. Otherwise every attempt would fail,
+    and the follower would never catch up."""
+
+    def delete_history(needed: int = 0) -> float:
+        """Replace `Store.measure`. If it is asked for room, the disk is no longer full."""
+        if needed > 0:
+            create.side_effect = None
+        return 0.0
+
+    discard(a, chunks(a)[0])
+    create.side_effect = OSError("the disk is full")
+    monkeypatch.setattr(a.state.store, "measure", delete_history)
+    assert [chunk.offset for chunk in new_chunks(a)] == [0, CHUNK]
+
+
 def test_a_leader_stops_if_a_snapshot_shows_damage_in_its_database(a: Parts, create: Mock) -> None:
     """A leader does not keep running after the check of a snapshot has found damage in its own database."""
     create.side_effect = StorageError("damaged")

@@ -188,6 +188,19 @@ def test_a_log_that_raft_cannot_have_written_is_refused(
             load_log(node.connection, node.store.file.format.number, start, applied, lambda *_: [])
 
 
+@pytest.mark.parametrize("command", ["NULL", "'text'"])
+def test_a_command_of_the_wrong_type_is_damage(tmp_path: Path, command: str) -> None:
+    """A flipped bit can change the type of a column. Readers of the log report that as damage, like any other."""
+    with open_rig(tmp_path) as node:
+        raise_feature_level(node).put("large", "x" * 20_000)  # the file now has the tables for large values
+        # SQLite refuses to write such a row, so a temporary table takes the place of the real one.
+        damaged_row = f"SELECT idx, term, {command} AS command, committed, crc FROM log WHERE idx = 1"
+        node.connection.execute(f"CREATE TEMP TABLE log AS {damaged_row}")
+        with pytest.raises(schema.Damage, match="log entry 1 has the wrong type"):
+            load_log(node.connection, node.store.file.format.number, LogStart(0, 0), 0, lambda *_: [])
+        node.connection.execute("DROP TABLE temp.log")
+
+
 def test_an_entry_that_vanishes_from_the_table_is_damage(tmp_path: Path) -> None:
     """If a running node can't find an old entry on disk, it reports damage instead of sending a follower nothing."""
     with open_rig(tmp_path, log_retain=10) as node:

@@ -149,3 +149,18 @@ def test_a_digest_that_would_delay_writes_is_stored_when_the_node_is_idle(one: R
         now += scrubber.SHRINK_EVERY
         shrinker.step()
     assert one.store.applied.digest == one.machine.digest()
+
+
+def test_a_node_that_is_never_idle_gets_its_digest_back(one: Rig, monkeypatch) -> None:
+    """If a large update has left the table without a digest, a later step stores one. Otherwise a busy node could never
+    again notice that its disk has dropped a write.
+    """
+    monkeypatch.setattr(digest, "SETTLE_ROWS", 100)
+    one.perform(update("k", GATHER_ROWS + 1))
+    one.store.update_table()
+    assert one.store.lacks_digest
+    one.machine.digest()  # the members compare their digests regularly, so the next one is quick to compute
+    monkeypatch.setattr(state_table, "GATHER_ENTRIES", 1)
+    one.put("small", 1)
+    one.store.update_table()
+    assert one.store.applied.digest == one.machine.digest()

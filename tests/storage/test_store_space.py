@@ -233,6 +233,21 @@ def test_work_on_a_full_disk_reuses_the_write_ahead_log(
     assert has_key_in_database_file(node, "a recent key")
 
 
+def test_deleting_on_a_full_disk_needs_room_for_only_one_batch(node: Rig, disk: SimpleNamespace) -> None:
+    """After a mass deletion, the record of all leftover rows may be larger than the room that is left on the disk. So a
+    batch deletes its rows without writing that record again."""
+    keys = [encode_key(f"old/{number}") for number in range(2 * state_table.BATCH_ROWS)]
+    node.perform(cmd.Update([(key, b"\x01") for key in keys]))
+    node.store.write_changes()
+    disk.free = MIB
+    node.perform(cmd.DeletePrefix("old/"))
+    node.store.write_changes()
+    record = state_table.unfinished(node.connection)
+    node.store.delete_leftover(until=lambda: False)
+    assert 0 < len(node.store.table.leftover) < len(record)
+    assert state_table.unfinished(node.connection) == record
+
+
 def test_a_routine_step_on_a_full_disk_finishes_its_overwrites(
     node: Rig, disk: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
