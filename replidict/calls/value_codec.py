@@ -287,20 +287,24 @@ class TypedCodec(ValueCodec):
         except DecodingError:  # overwriting is the way to repair such a value
             return data
         plain = self.codec.decode(data)
+        if not self.keeps_unknown:
+            self._warn_of_dropped(stored, plain, key)
+            return data
         try:
-            if not guarded(may_have_more, stored, plain, not self.keeps_unknown):
-                return data
             unknown = self._unknown(stored, plain)
-            if self.keeps_unknown:
-                return self._encode_with_unknown(unknown, plain, data) if unknown else data
+            return self._encode_with_unknown(unknown, plain, data) if unknown else data
         except (Mismatch, EncodingError) as error:
-            if not self.keeps_unknown:
-                return data
             raise reworded(
                 error,
                 f"the stored value for {self._where(key)} has fields unknown to {self._converter.name}, and this write "
                 f"can't keep them: {error}. To drop them, write through a view with keep_unknown=False",
             ) from error
+
+    def _warn_of_dropped(self, stored: Any, plain: Any, key: object) -> None:
+        try:
+            unknown = self._unknown(stored, plain)
+        except (Mismatch, EncodingError):  # a warning is not worth an error
+            return
         for each in unknown:
             owner = self._converter.name if each.owner is dict else each.owner.__name__
             self._keyspace.warned.once(
@@ -308,9 +312,12 @@ class TypedCodec(ValueCodec):
                 f"writing {self._where(key)} drops the stored field {brief(each.name)}, which {owner} doesn't know. "
                 "Pass keep_unknown=True to sub() to keep such fields, or keep_unknown=False to drop them",
             )
-        return data
 
     def _unknown(self, stored: Any, plain: Any) -> list[Unknown]:
+        """Return the fields in the plain data `stored` that the type doesn't know, and that `plain` would drop."""
+        in_order = not self.keeps_unknown  # this is faster, and a warning may miss a field
+        if not guarded(may_have_more, stored, plain, in_order):
+            return []
         try:
             old = self._converter.load(deepcopy(stored))  # a validator may change its input
         except Mismatch:

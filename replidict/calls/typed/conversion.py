@@ -59,8 +59,7 @@ class Converter:
     """Converts the values of one type. Thread-safe. The methods raise `Mismatch`."""
 
     def __init__(self, annotation: Any) -> None:
-        """Choose the first library that can convert the type: msgspec, pydantic, or both together. Raises `TypeError`
-        if none can."""
+        """Raises `TypeError` if the type is not supported."""
         self.annotation = annotation
         self.name = annotation.__name__ if isinstance(annotation, type) else _short_name(annotation)
         try:
@@ -71,12 +70,16 @@ class Converter:
         except (TypeError, NameError) as error:
             hint = "; define that class at module level" if isinstance(error, NameError) else ""
             raise TypeError(f"type={self.name} is not supported: {error}{hint}") from error
+        self._library = self._choose_library(parts)
+
+    def _choose_library(self, parts: list[Any]) -> _Msgspec | _Pydantic:
+        """Return the first library that can convert the type: msgspec, pydantic, or both together. Raises `TypeError`
+        if none can."""
         reasons = []
         libraries = (_Pydantic, _Msgspec) if any(map(_uses_pydantic, parts)) else (_Msgspec, _Pydantic)
         for library in (*libraries, partial(_Msgspec, other_classes=True)):
             try:
-                self._library: _Msgspec | _Pydantic = library(annotation)
-                return
+                return library(self.annotation)
             except (TypeError, NameError) as error:
                 reasons.append(str(error))
         # No library can. If a class in the type has a known remedy, name that instead of the libraries' reasons.
@@ -143,13 +146,21 @@ def _parts_of(annotation: Any, *, within_models: bool = True) -> list[Any]:
         if id(part) in parts or (is_model(part) and not within_models):
             continue
         parts[id(part)] = part
-        if (origin := get_origin(part)) is not None:
-            pending += [] if origin is Literal else [origin, *get_args(part)]
-        elif (fields := _field_types(part)) is not None:
-            pending += fields.values()
-        else:  # a `type` statement or a `NewType`
-            pending += [getattr(part, name) for name in ("__value__", "__supertype__") if hasattr(part, name)]
+        pending += _children_of(part)
     return list(parts.values())
+
+
+def _children_of(part: Any) -> list[Any]:
+    """Return what a type directly consists of."""
+    origin = get_origin(part)
+    if origin is Literal:  # its arguments are values, not types
+        return []
+    if origin is not None:
+        return [origin, *get_args(part)]
+    if (fields := _field_types(part)) is not None:
+        return list(fields.values())
+    # A `type` statement or a `NewType` stands for another type.
+    return [getattr(part, name) for name in ("__value__", "__supertype__") if hasattr(part, name)]
 
 
 def _uses_pydantic(part: Any) -> bool:
@@ -171,13 +182,18 @@ def _check_supported(annotation: Any, parts: list[Any]) -> None:
         if any(part is kind for kind in (Callable, Generator, Iterable, Iterator, type)):
             raise TypeError(f"a value of type {part.__name__} is not data")
     for union in _unions_in(parts):
-        members = [(kind, fields) for kind in get_args(union) if (fields := _fields_if_untagged(kind)) is not None]
-        for (first, first_fields), (second, second_fields) in combinations(members, 2):
-            if first_fields == second_fields:
-                raise TypeError(
-                    f"{first.__name__} and {second.__name__} have the same fields, so they can't be told apart: give "
-                    "each a field such as kind: Literal['login'], or use msgspec.Struct with tag=True"
-                )
+        _check_distinguishable(union)
+
+
+def _check_distinguishable(union: Any) -> None:
+    """Raise `TypeError` if two members of a union have the same fields and no tag."""
+    members = [(kind, _fields_if_untagged(kind)) for kind in get_args(union)]
+    for (first, first_fields), (second, second_fields) in combinations(members, 2):
+        if first_fields is not None and first_fields == second_fields:
+            raise TypeError(
+                f"{first.__name__} and {second.__name__} have the same fields, so they can't be told apart: give "
+                "each a field such as kind: Literal['login'], or use msgspec.Struct with tag=True"
+            )
 
 
 def _unions_in(parts: list[Any]) -> list[Any]:
@@ -190,19 +206,25 @@ def _untagged_pair(parts: list[Any]) -> tuple[type, type] | None:
     if any(type(part).__name__ == "Discriminator" for part in parts):  # the program's function chooses the member
         return None
     for union in _unions_in(parts):
-        kinds = dict.fromkeys(get_origin(each) or each for each in _members_of(union))
-        records = [
-            (kind, _tags_of(kind, fields))
-            for kind in kinds
-            if (fields := _field_types(kind)) is not None and not getattr(kind, "__pydantic_root_model__", False)
-        ]
-        for (first, first_tags), (second, second_tags) in combinations(records, 2):
-            has_tag = any(
-                first_tags[name].isdisjoint(second_tags[name]) for name in first_tags.keys() & second_tags.keys()
-            )
-            if not has_tag and not (_forbids_extra(first) and _forbids_extra(second)):
-                return first, second
+        tags = _tags_by_class(union)
+        for first, second in combinations(tags, 2):
+            shared_names = tags[first].keys() & tags[second].keys()
+            has_tag = any(tags[first][name].isdisjoint(tags[second][name]) for name in shared_names)
+            if has_tag or (_forbids_extra(first) and _forbids_extra(second)):
+                continue
+            return first, second
     return None
+
+
+def _tags_by_class(union: Any) -> dict[Any, dict[str, set[Any]]]:
+    """Return the `_tags_of` each member of a union that is stored with named fields."""
+    kinds = dict.fromkeys(get_origin(each) or each for each in _members_of(union))  # without their type arguments
+    tags = {}
+    for kind in kinds:
+        fields = _field_types(kind)
+        if fields is not None and not getattr(kind, "__pydantic_root_model__", False):
+            tags[kind] = _tags_of(kind, fields)
+    return tags
 
 
 def _members_of(annotation: Any) -> list[Any]:
@@ -256,26 +278,15 @@ class _Msgspec:
         self._hook = _dump_object if other_classes else _dump_model
         self._annotation = annotation
         self._schema = schema.type_info(annotation)
-        self._has_named_tuples = False
-        pydantic_classes = []
-        for node in _nodes_of(self._schema, {}):
-            if isinstance(node, schema.CustomType) and is_model(node.cls):
-                _pydantic_for(node.cls)  # raises `TypeError` if pydantic refuses the class
-            elif isinstance(node, schema.CustomType) and other_classes:
-                pydantic_classes.append(node.cls)
-                if not _is_path(node.cls):
-                    _pydantic_for(node.cls)
-            elif isinstance(node, schema.CustomType) and node.cls is not object:
-                raise TypeError(f"msgspec can't convert {_short_name(getattr(node.cls, '__name__', node.cls))}")
-            elif isinstance(node, schema.DataclassType) and is_model(node.cls):
-                raise TypeError(f"msgspec would skip the validators of {node.cls.__name__}")
-            elif isinstance(node, schema.UnionType) and is_ambiguous(node):
-                raise TypeError("msgspec can't tell a NamedTuple from the other members of a union")
-            self._has_named_tuples |= isinstance(node, schema.NamedTupleType)
-        if any(
-            _uses_pydantic(part) and part not in pydantic_classes for part in _parts_of(annotation, within_models=False)
-        ):
-            raise TypeError("msgspec would skip pydantic's constraints")
+        nodes = list(_nodes_of(self._schema, {}))
+        self._has_named_tuples = any(isinstance(node, schema.NamedTupleType) for node in nodes)
+        for node in nodes:
+            _check_node(node, other_classes)
+        custom_classes = [node.cls for node in nodes if isinstance(node, schema.CustomType)]
+        left_to_pydantic = custom_classes if other_classes else []
+        for part in _parts_of(annotation, within_models=False):
+            if _uses_pydantic(part) and part not in left_to_pydantic:
+                raise TypeError("msgspec would skip pydantic's constraints")
 
     def dump(self, value: Any) -> Any:
         return plain(value, self._hook)
@@ -297,6 +308,19 @@ def _nodes_of(node: Any, seen: dict[int, Any]) -> Iterator[Any]:
         yield node
         for child in node if isinstance(node, tuple) else msgspec.structs.astuple(node):
             yield from _nodes_of(child, seen)
+
+
+def _check_node(node: Any, other_classes: bool) -> None:
+    """Raise `TypeError` if `_Msgspec` can't convert this node of a schema."""
+    if isinstance(node, schema.CustomType):  # msgspec doesn't know the class
+        if is_model(node.cls) or (other_classes and not _is_path(node.cls)):
+            _pydantic_for(node.cls)  # raises `TypeError` if pydantic refuses the class
+        elif not other_classes and node.cls is not object:
+            raise TypeError(f"msgspec can't convert {_short_name(getattr(node.cls, '__name__', node.cls))}")
+    elif isinstance(node, schema.DataclassType) and is_model(node.cls):
+        raise TypeError(f"msgspec would skip the validators of {node.cls.__name__}")
+    elif isinstance(node, schema.UnionType) and is_ambiguous(node):
+        raise TypeError("msgspec can't tell a NamedTuple from the other members of a union")
 
 
 def _dump_model(value: Any) -> Any:
@@ -341,10 +365,15 @@ class _Pydantic:
             raise TypeError(f"pydantic: {re.split(r'[.] ', error.message)[0]}") from error
         self._validation_error = pydantic.ValidationError
         self._by_alias = not any(map(_has_confusable_alias, parts))
-        self._aliases = {pair for part in parts if is_model(part) for pair in aliases_of(part)}
-        self._any_alias = re.compile(b"|".join(re.escape(msgspec.msgpack.encode(alias)) for _, alias in self._aliases))
-        literals = [each for part in parts if get_origin(part) is Literal for each in get_args(part)]
-        self._enum_members = [each for each in literals if isinstance(each, Enum)]
+        self._aliases: set[tuple[str, str]] = set()  # the name of a field, and an alias of it
+        self._enum_members: list[Enum] = []  # those that a `Literal` names
+        for part in parts:
+            if is_model(part):
+                self._aliases.update(aliases_of(part))
+            elif get_origin(part) is Literal:
+                self._enum_members += [each for each in get_args(part) if isinstance(each, Enum)]
+        encoded_aliases = [msgspec.msgpack.encode(alias) for _, alias in self._aliases]
+        self._any_alias = re.compile(b"|".join(map(re.escape, encoded_aliases)))
 
     def dump(self, value: Any) -> Any:
         try:
@@ -384,22 +413,24 @@ class _Pydantic:
                 # A strict model would refuse plain data, such as the value of an enum.
                 return self._adapter.validate_python(data, strict=False, by_name=True, by_alias=by_alias)
             except self._validation_error as error:
-                before = data
-                data = self._with_members(data, error.errors())
-                if data is before:  # no enum was the cause
-                    texts = [each["msg"] + at(_path_of(each["loc"])) for each in error.errors()[:ERRORS_SHOWN]]
-                    more = error.error_count() - len(texts)
-                    raise Mismatch("; ".join(texts) + (f"; and {more} more" if more else "")) from error
+                repaired = self._with_members(data, error.errors())
+                if repaired is data:  # no enum was the cause
+                    raise Mismatch(_summary_of(error)) from error
+                data = repaired
 
     def _with_members(self, data: Any, errors: list[Any]) -> Any:
         """Put back the members of enums that a `Literal` names, because pydantic does not accept their values there."""
-        for error in errors if self._enum_members else ():
+        if not self._enum_members:
+            return data
+        for error in errors:
             location = error["loc"]
             if error["type"] == "union_tag_invalid":
-                location = (*location, error["ctx"]["discriminator"].partition(" | ")[0].strip("'"))
+                tag_field = error["ctx"]["discriminator"].partition(" | ")[0].strip("'")  # from "'name' | 'alias'"
+                location = (*location, tag_field)
             elif error["type"] != "literal_error":
                 continue
-            data = _with_member(data, location, [each for each in self._enum_members if repr(each) in error["msg"]])
+            expected = [each for each in self._enum_members if repr(each) in error["msg"]]
+            data = _with_member(data, location, expected)
         return data
 
 
@@ -435,12 +466,15 @@ def _with_member(data: Any, location: Sequence[int | str], members: list[Enum]) 
     """Return the data with one of these enum members in place of its value, which is at the `location` of a pydantic
     error. For a union with a discriminator, that is the location of the record. Returns `data` if nothing matches."""
     if not location:
-        return next((each for each in members if type(each.value) is type(data) and each.value == data), data)
+        matching = (each for each in members if type(each.value) is type(data) and each.value == data)
+        return next(matching, data)
     step, *rest = location
     is_index = isinstance(data, list | tuple) and isinstance(step, int) and step < len(data)
-    if not (is_index or (isinstance(data, dict) and step in data)):
-        return _with_member(data, rest, members)  # the step names the member of a union
-    if (part := _with_member(data[step], rest, members)) is data[step]:
+    is_key = isinstance(data, dict) and step in data
+    if not (is_index or is_key):  # the step names the member of a union
+        return _with_member(data, rest, members)
+    part = _with_member(data[step], rest, members)
+    if part is data[step]:
         return data
     copied = list(data) if is_index else dict(data)
     copied[step] = part  # type: ignore[index]  # the step of a list is an int
@@ -455,6 +489,14 @@ def _has_confusable_alias(part: Any) -> bool:
         if any(isinstance(alias, str) and alias != name and alias in fields for alias in choices):
             return True
     return False
+
+
+def _summary_of(error: Any) -> str:
+    """Return the first few messages of a pydantic `ValidationError`, each with its path."""
+    texts = [each["msg"] + at(_path_of(each["loc"])) for each in error.errors()[:ERRORS_SHOWN]]
+    if more := error.error_count() - len(texts):
+        texts.append(f"and {more} more")
+    return "; ".join(texts)
 
 
 def _path_of(location: tuple[int | str, ...]) -> str:

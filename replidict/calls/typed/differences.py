@@ -57,10 +57,11 @@ def differences(value: Any, back: Any, is_default: bool = False) -> list[Differe
         return []
     fields = fields_of(value)
     back_fields = fields_of(back)
-    if fields is not None and back_fields is not None:  # both have named fields, as dataclasses and models do
-        if _is_same_class(kind, back_kind):
-            return _of_fields(value, back, fields, back_fields)
-    elif fields is None and back_fields is None:
+    if fields is not None:  # it has named fields, as dataclasses and models do
+        if back_fields is None or not _is_same_class(kind, back_kind):
+            return [_other_class(kind, back_kind)]
+        return _of_fields(value, back, fields, back_fields)
+    if back_fields is None:
         if isinstance(value, _COLLECTIONS) and isinstance(back, _COLLECTIONS):
             return _of_items(value, back, is_default)
         if isinstance(value, Mapping) and isinstance(back, Mapping):
@@ -70,7 +71,7 @@ def differences(value: Any, back: Any, is_default: bool = False) -> list[Differe
         if value == back:  # for instance, 1 in a float field
             return []
     # The value has come back as another class. Within a default, that is only pydantic's late conversion.
-    return [_CHANGED if is_default and fields is None else _other_class(kind, back_kind)]
+    return [_CHANGED if is_default else _other_class(kind, back_kind)]
 
 
 def _is_same_scalar(value: Any, back: Any) -> bool:
@@ -102,40 +103,56 @@ def _of_fields(value: Any, back: Any, fields: dict[str, Any], back_fields: dict[
     """Compare an object with `back`, the object of the same class that a reader gets. `fields` and `back_fields` are
     their fields, by name."""
     kind: Any = type(value)
-    explicit_fields = getattr(value, "__pydantic_fields_set__", fields)
+    explicit_fields = getattr(value, "__pydantic_fields_set__", fields)  # the others have their defaults
+    read_fields = getattr(back, "__pydantic_fields_set__", back_fields)  # those that came from the stored data
     by_field = {}
-    # Compare the fields that the object has.
     for name, field in fields.items():
         if name not in back_fields:
             by_field[name] = [_LOST]
-        elif different := differences(field, back_fields[name], name not in explicit_fields):
-            was_read = name in getattr(back, "__pydantic_fields_set__", back_fields)
-            if was_read and not _is_reset(kind, name, field, back_fields[name]):
-                by_field[name] = different
-            else:  # the stored data was ignored or overwritten
-                by_field[name] = [*(each for each in different if each.kind == "class"), _LOST]
+            continue
+        different = differences(field, back_fields[name], is_default=name not in explicit_fields)
+        if not different:
+            continue
+        was_discarded = name not in read_fields or _is_reset(kind, name, field, back_fields[name])
+        by_field[name] = _as_loss(different) if was_discarded else different
+    by_field |= _hidden_losses(value, fields, back_fields)
+    return _within_fields(kind, by_field)
+
+
+def _as_loss(different: list[Difference]) -> list[Difference]:
+    """Report a field as lost instead of changed. Changes of class stay, because they are always refused."""
+    return [each for each in different if each.kind == "class"] + [_LOST]
+
+
+def _hidden_losses(value: Any, fields: dict[str, Any], back_fields: dict[str, Any]) -> dict[str, list[Difference]]:
+    """Return the losses that comparing the fields of an object doesn't show, by the name of the field."""
+    kind: Any = type(value)
+    losses = {}
     if len(back_fields) > len(fields) and not is_model(kind):  # a field that was unset has got its default
-        by_field |= {name: [_LOST] for name in back_fields if name not in fields}
-    # Then look for losses that this comparison can't show. SQLModel doesn't store its relationships.
-    for name in getattr(kind, "__sqlmodel_relationships__", ()):
+        losses = {name: [_LOST] for name in back_fields if name not in fields}
+    for name in getattr(kind, "__sqlmodel_relationships__", ()):  # SQLModel doesn't store these
         if vars(value).get(name):  # it has been set or loaded
-            by_field[name] = [_LOST]
-    for name, extra in (getattr(value, "__pydantic_extra__", None) or {}).items():
+            losses[name] = [_LOST]
+    extras = getattr(value, "__pydantic_extra__", None) or {}
+    for name, extra in extras.items():
         if name in kind.__pydantic_fields__ and differences(getattr(value, name), extra):
-            by_field[name] = [
+            losses[name] = [
                 Difference("class", "an extra key would replace the field of that name: rename one of them")
             ]
-    for name in _without_init(kind):
-        # pydantic ignores what is stored for such a field.
+    for name in _without_init(kind):  # pydantic ignores what is stored for such a field
         back_field = back_fields.get(name)
         if fields.get(name) != back_field and back_field == back_field:  # NaN, which is unequal to itself, may pass
-            by_field[name] = [Difference("class", "a field with init=False would lose its value")]
-    # Add the field's name to each path, and record the innermost class that contains each difference.
-    return [
-        each if each.owner else each._replace(owner=kind, field=name)
-        for name, different in by_field.items()
-        for each in _within(f".{name}", different)
-    ]
+            losses[name] = [Difference("class", "a field with init=False would lose its value")]
+    return losses
+
+
+def _within_fields(kind: type, by_field: dict[str, list[Difference]]) -> list[Difference]:
+    """Add the field's name to each path. `kind` becomes the owner of each difference that no inner class contains."""
+    result = []
+    for name, different in by_field.items():
+        owned = [each if each.owner else each._replace(owner=kind, field=name) for each in different]
+        result += _within(f".{name}", owned)
+    return result
 
 
 def _is_reset(kind: Any, name: str, value: Any, back: Any) -> bool:
@@ -145,10 +162,20 @@ def _is_reset(kind: Any, name: str, value: Any, back: Any) -> bool:
         value = value.strip().casefold()
         if isinstance(back, str) and value == back.strip().casefold():
             return False
-    if not all(type(each) in SCALARS or isinstance(each, (*_COLLECTIONS, dict, Enum)) for each in (value, back)):
+    if not (_has_truth_value(value) and _has_truth_value(back)):
         return False
-    default = defaults_of(kind).get((field_names(kind) or {}).get(name, name))
-    return bool(value) and (not back or (type(back) is type(default) and not differences(back, default)))
+    attributes = field_names(kind) or {}
+    default = defaults_of(kind).get(attributes.get(name, name))
+    if not value:
+        return False
+    if not back:
+        return True
+    return type(back) is type(default) and not differences(back, default)
+
+
+def _has_truth_value(value: Any) -> bool:
+    """Whether `bool` is known to say if this value is empty. For an array, it would raise an error."""
+    return type(value) in SCALARS or isinstance(value, (*_COLLECTIONS, dict, Enum))
 
 
 @lru_cache(maxsize=1024)
@@ -175,40 +202,54 @@ def _of_mapping(value: Mapping[Any, Any], back: Mapping[Any, Any], is_default: b
 
 def _of_items(value: Any, back: Any, is_default: bool) -> list[Difference]:
     """Compare a sequence or set with `back`, which is what a reader gets. See `differences` for `is_default`."""
-    kinds = list(map(type, value))
-    back_kinds = list(map(type, back))
     result = []
     if isinstance(value, deque) and value.maxlen not in (None, getattr(back, "maxlen", None)):
         result.append(Difference("lost", "the maxlen of the deque would be lost"))
-    if isinstance(value, Set) or isinstance(back, Set):
-        for kind in set(kinds) - SCALARS:  # a set has no positions by which to pair the items
-            if back_kinds and not any(_is_same_class(kind, other) for other in set(back_kinds)):
-                return _within("[...]", [_other_class(kind, back_kinds[0])])
+    kinds = list(map(type, value))
+    back_kinds = list(map(type, back))
+    if isinstance(value, Set) or isinstance(back, Set):  # a set has no positions by which to pair the items
+        if (missing := _missing_class(kinds, back_kinds)) is not None:
+            return _within("[...]", [_other_class(missing, back_kinds[0])])
         return result + _within("[...]", _of_set(value, back))
     if kinds != back_kinds and set(kinds) == set(back_kinds):  # a validator has sorted or filtered the items
         return [*result, _CHANGED]
     for position, (item, other) in enumerate(zip(value, back, strict=False)):
         if different := differences(item, other, is_default):
             result += _within(f"[{position}]", different)
-    return result if len(value) == len(back) else [*result, _CHANGED]
+    if len(value) != len(back):
+        result.append(_CHANGED)
+    return result
+
+
+def _missing_class(kinds: list[type], back_kinds: list[type]) -> type | None:
+    """Return a class other than a scalar of which no item has come back, although other items have."""
+    if not back_kinds:
+        return None
+    for kind in set(kinds) - SCALARS:
+        if not any(_is_same_class(kind, other) for other in set(back_kinds)):
+            return kind
+    return None
 
 
 def _of_set(value: Any, back: Any) -> list[Difference]:
     """Compare a set with `back`, the set that a reader gets. Stops at the first item that doesn't come back
     unchanged."""
-    if not (isinstance(value, Set) and isinstance(back, Set) and len(value) == len(back)):
+    are_both_sets = isinstance(value, Set) and isinstance(back, Set)
+    if not are_both_sets or len(value) != len(back):
         return [_CHANGED]
     equal_item_in_back = {item: item for item in back}
-    result = []
     only_in_back = [item for item in back if item not in value]  # such as NaN, or objects that are compared by identity
     for item in value:
         candidates = [equal_item_in_back[item]] if item in equal_item_in_back else only_in_back
-        if all(differences(item, other) for other in candidates):  # no candidate is the same as this item
-            # The details are known only if a single candidate can be this item. `_of_items` has checked the classes.
-            different = differences(item, candidates[0]) if len(candidates) == 1 else []
-            result += [each for each in different if each.kind != "class"] or [_CHANGED]
-            break
-    return result
+        has_come_back = any(not differences(item, other) for other in candidates)
+        if has_come_back:
+            continue
+        if len(candidates) != 1:  # it is unclear what the item has become
+            return [_CHANGED]
+        # `_of_items` has checked the classes.
+        details = [each for each in differences(item, candidates[0]) if each.kind != "class"]
+        return details or [_CHANGED]
+    return []
 
 
 def _of_object(value: Any, back: Any) -> list[Difference]:

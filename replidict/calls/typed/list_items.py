@@ -45,32 +45,43 @@ class ListItem(NamedTuple):
 def paired(olds: list[ListItem], news: list[ListItem]) -> tuple[dict[int, int], list[int]]:
     """Return the new position of each old item that was found, and the old items whose fate is unclear: each of them
     may have been removed, or may be one of the new items."""
-    moves: dict[int, int] = {}
-    unclear: list[int] = []
-    # First pair the items that have not changed.
-    new_groups = _grouped(news, _known_content)
-    for content, old_positions in _grouped(olds, _known_content).items():
-        some_are_gone = 0 < len(new_groups[content]) < len(old_positions)
-        if some_are_gone and any(olds[each].data != olds[old_positions[0]].data for each in old_positions):
-            unclear += old_positions  # they differ only in unknown fields, so any of them may be the one that is gone
-        else:
-            moves.update(zip(old_positions, new_groups[content], strict=False))
+    moves, unclear = _paired_by_content(olds, news)
     unpaired_new = set(range(len(news))) - set(moves.values())
     if not unpaired_new or len(moves) == len(olds):
         return moves, unclear
-    # Then pair the changed items by their identity.
+    # Pair the changed items by their identity.
     new_groups = _grouped(news, _identity)
     unpaired_old: list[int] = []
     for (kind, identity), old_positions in _grouped(olds, _identity).items():
         new_positions = new_groups[kind, identity]
+        if not new_positions and "id" in dict(identity):  # an item whose `id` is gone was simply removed
+            continue
         is_unique = identity and len(old_positions) == len(new_positions) == 1
         if is_unique and old_positions[0] not in moves and new_positions[0] in unpaired_new:
             moves[old_positions[0]] = new_positions[0]
             unpaired_new.remove(new_positions[0])
-        elif new_positions or "id" not in dict(identity):  # an item whose `id` is gone was simply removed
+        else:
             unpaired_old += [position for position in old_positions if position not in moves]
-    kinds = {type(news[position].value) for position in unpaired_new}
-    return moves, unclear + [position for position in unpaired_old if type(olds[position].value) in kinds]
+    # An old item that is left over may have become a new one of the same class.
+    new_kinds = {type(news[position].value) for position in unpaired_new}
+    unclear += [position for position in unpaired_old if type(olds[position].value) in new_kinds]
+    return moves, unclear
+
+
+def _paired_by_content(olds: list[ListItem], news: list[ListItem]) -> tuple[dict[int, int], list[int]]:
+    """Like `paired`, but only for the items whose known fields have not changed."""
+    moves: dict[int, int] = {}
+    unclear: list[int] = []
+    new_groups = _grouped(news, _known_content)
+    for content, old_positions in _grouped(olds, _known_content).items():
+        new_positions = new_groups[content]
+        some_are_gone = 0 < len(new_positions) < len(old_positions)
+        first_data = olds[old_positions[0]].data
+        if some_are_gone and any(olds[each].data != first_data for each in old_positions):
+            unclear += old_positions  # they differ only in unknown fields, so any of them may be the one that is gone
+        else:
+            moves.update(zip(old_positions, new_positions, strict=False))
+    return moves, unclear
 
 
 def _grouped(items: list[ListItem], by: Callable[[Any, Any], Trait]) -> defaultdict[tuple[type, Trait], list[int]]:
@@ -86,7 +97,7 @@ def _fields(value: Any, data: Any) -> Iterator[tuple[str, Any, Any, Any]]:
     value = without_root(value)
     kind: Any = type(value)
     names = field_names(kind) or {}
-    data = by_names(kind, data) if isinstance(data, dict) else data
+    data = by_names(kind, data)
     for step, part in parts(value, data).items():
         default = defaults_of(kind)[names[step]] if step in names else UNSET
         yield "" if isinstance(value, Set) else str(step), part, data[step], default
@@ -99,13 +110,19 @@ def _known_content(value: Any, data: Any) -> Hashable:
     fields = list(_fields(value, data)) if type(data) in NESTED else []
     kind: Any = type(without_root(value))
     if not fields and field_names(kind) is None:
-        return str(int(data) if type(data) is float and data.is_integer() else data)  # JSON may have 1 for 1.0
+        is_whole_float = type(data) is float and data.is_integer()
+        return str(int(data) if is_whole_float else data)  # JSON may have 1 for 1.0
     return kind, frozenset(
         (name, _known_content(part, stored))
         for name, part, stored, default in fields
-        # Leave out a field that has its default. That of a factory is assumed to be an empty list or dict.
-        if not (stored in ([], {}) if default is FACTORY else type(stored) is type(default) and stored == default)
+        if not _is_default(stored, default)
     )
+
+
+def _is_default(stored: Any, default: Any) -> bool:
+    if default is FACTORY:  # assume that it makes an empty list or dict
+        return stored in ([], {})
+    return type(stored) is type(default) and bool(stored == default)
 
 
 def _identity(value: Any, data: Any) -> frozenset[tuple[str, Hashable]]:
@@ -118,6 +135,9 @@ def _identity(value: Any, data: Any) -> frozenset[tuple[str, Hashable]]:
             return frozenset({(name, str(stored))})
         if field_names(kind) is not None:
             id_fields |= {(f"{name}.{inner}", each) for inner, each in _identity(part, stored)}
-        elif (kind in (str, UUID) or name.endswith("_id")) and not isinstance(default, str | int | None):
+            continue
+        names_something = kind in (str, UUID) or name.endswith("_id")
+        has_fixed_default = isinstance(default, str | int | None)
+        if names_something and not has_fixed_default:
             id_fields.add((name, str(stored)))
     return frozenset(id_fields)

@@ -28,16 +28,21 @@ def is_ambiguous(union: schema.UnionType) -> bool:
 
 def _member_for(data: Any, union: schema.UnionType) -> schema.Type:
     """Return the member of a union as which msgspec reads a dict, a list or a set."""
-    for member in map(_bare, union.types):
-        if isinstance(data, dict):
-            fits = _is_stored_as_dict(member)
-        else:
-            fits = isinstance(member, schema.CollectionType | schema.TupleType) or getattr(member, "array_like", False)
-        if fits and isinstance(member, schema.StructType) and member.tag is not None:
-            fits = member.tag == (data.get(member.tag_field) if isinstance(data, dict) else next(iter(data), None))
-        if fits:
-            return member
-    return schema.AnyType()
+    return next((member for member in map(_bare, union.types) if _fits(data, member)), schema.AnyType())
+
+
+def _fits(data: Any, member: schema.Type) -> bool:
+    """Whether a dict, a list or a set has the shape of a union's member, and its tag if it has one."""
+    if isinstance(data, dict):
+        has_shape = _is_stored_as_dict(member)
+    else:
+        has_shape = isinstance(member, schema.CollectionType | schema.TupleType) or getattr(member, "array_like", False)
+    if not has_shape:
+        return False
+    if not isinstance(member, schema.StructType) or member.tag is None:
+        return True
+    tag = data.get(member.tag_field) if isinstance(data, dict) else next(iter(data), None)
+    return member.tag == tag
 
 
 def with_lists(data: Any, node: schema.Type, names: dict[str, str], path: str = "$") -> Any:
@@ -49,34 +54,52 @@ def with_lists(data: Any, node: schema.Type, names: dict[str, str], path: str = 
     if isinstance(node, schema.UnionType):
         node = _member_for(data, node)
     if isinstance(data, dict):
-        if isinstance(node, schema.DictType):
-            return {key: with_lists(item, node.value_type, names, f"{path}[...]") for key, item in data.items()}
-        if not isinstance(node, _RECORDS):
-            return data
         if not isinstance(node, schema.NamedTupleType):
-            return data | {
-                name: with_lists(data[name], field.type, names, f"{path}.{name}")
-                for field in node.fields
-                if (name := field.encode_name) in data
-            }
-        for position, field in enumerate(node.fields):
-            names[f"{path}[{position}]"] = field.name
-            if field.required and field.name not in data:
-                raise Mismatch(with_names(f"Object missing required field `{field.name}`{at(path)}", names))
-        data = [data.get(field.name, field.default) for field in node.fields]
-    if isinstance(node, schema.CollectionType):
-        types = [node.item_type] * len(data)
-    elif isinstance(node, schema.TupleType):
-        types = list(node.item_types)
-    elif isinstance(node, schema.NamedTupleType | schema.StructType):
-        tag: list[schema.Type] = [] if getattr(node, "tag", None) is None else [schema.AnyType()]
-        types = tag + [field.type for field in node.fields]
-    else:
+            return _dict_with_lists(data, node, names, path)
+        data = _as_list(data, node, names, path)
+    types = _item_types(node, len(data))
+    if types is None:
         return data
     return [
         with_lists(item, types[position], names, f"{path}[{position}]") if position < len(types) else item
         for position, item in enumerate(data)
     ]
+
+
+def _dict_with_lists(data: dict[Any, Any], node: schema.Type, names: dict[str, str], path: str) -> dict[Any, Any]:
+    """Apply `with_lists` to the values of a dict, or to the fields of a record."""
+    converted = dict(data)
+    if isinstance(node, schema.DictType):
+        for key, item in data.items():
+            converted[key] = with_lists(item, node.value_type, names, f"{path}[...]")
+    elif isinstance(node, _RECORDS):
+        for field in node.fields:
+            if (name := field.encode_name) in data:
+                converted[name] = with_lists(data[name], field.type, names, f"{path}.{name}")
+    else:
+        return data
+    return converted
+
+
+def _as_list(data: dict[Any, Any], node: schema.NamedTupleType, names: dict[str, str], path: str) -> list[Any]:
+    """Return the fields of a `NamedTuple` in order, and add them to `names`. Raises `Mismatch` if one is missing."""
+    for position, field in enumerate(node.fields):
+        names[f"{path}[{position}]"] = field.name
+        if field.required and field.name not in data:
+            raise Mismatch(with_names(f"Object missing required field `{field.name}`{at(path)}", names))
+    return [data.get(field.name, field.default) for field in node.fields]
+
+
+def _item_types(node: schema.Type, length: int) -> list[schema.Type] | None:
+    """Return the type of each position in a list, or None if this type is not read from a list."""
+    if isinstance(node, schema.CollectionType):
+        return [node.item_type] * length
+    if isinstance(node, schema.TupleType):
+        return list(node.item_types)
+    if isinstance(node, schema.NamedTupleType | schema.StructType):
+        tag: list[schema.Type] = [] if getattr(node, "tag", None) is None else [schema.AnyType()]
+        return tag + [field.type for field in node.fields]
+    return None
 
 
 def with_names(message: str, names: dict[str, str]) -> str:

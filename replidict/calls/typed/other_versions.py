@@ -58,19 +58,30 @@ class Unknown(NamedTuple):
 def may_have_more(stored: Any, data: Any, in_order: bool) -> bool:
     """Whether `stored` has a key or an item that `data` lacks. If not, `unknown_fields` need not be called. With
     `in_order`, the items of a list are assumed to be where they were, which is faster but can miss a field."""
-    if type(stored) is dict:
-        if type(data) is not dict:
-            return False
+    if type(stored) is dict and type(data) is dict:
         if not stored.keys() <= data.keys():
             return True
         return any(may_have_more(item, data[key], in_order) for key, item in stored.items() if type(item) in NESTED)
-    if type(stored) not in NESTED or type(data) not in (list, tuple):
+    if type(stored) not in (list, tuple) or type(data) not in (list, tuple):
         return False
     if len(stored) > len(data):
         return True
-    if NESTED.isdisjoint(map(type, stored)):
+    if not _has_nested(stored):
         return False
-    return any(map(may_have_more, stored, data, repeat(True))) if in_order else bool(stored != data)
+    if in_order:
+        return any(map(may_have_more, stored, data, repeat(True)))
+    return bool(stored != data)  # the items may have moved, so any difference may hide a lost field
+
+
+def _has_nested(data: Any) -> bool:
+    """Whether a dict or list of plain data contains another one."""
+    items = data.values() if type(data) is dict else data
+    return not NESTED.isdisjoint(map(type, items))
+
+
+def _has(data: Any, step: Any) -> bool:
+    """Whether a dict has this key, or a list has this position."""
+    return bool(step in data if isinstance(data, dict) else step < len(data))
 
 
 def unknown_fields(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Unknown]:
@@ -82,69 +93,98 @@ def unknown_fields(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Unkno
     old = without_root(old)
     new = without_root(new)
     kind: Any = type(new)
-    if type(stored) not in NESTED or type(data) not in NESTED or isinstance(stored, dict) != isinstance(data, dict):
+    if type(stored) not in NESTED or type(data) not in NESTED:
         return
-    if old is not UNREADABLE and type(old) is not kind:
+    has_other_shape = isinstance(stored, dict) != isinstance(data, dict)
+    has_other_class = old is not UNREADABLE and type(old) is not kind
+    if has_other_shape or has_other_class:
         return
     for name, field in _not_known(kind, old, stored):
-        is_missing = name >= len(data) if isinstance(data, list | tuple) else name not in data
-        if is_missing:
+        if not _has(data, name):
             yield Unknown(kind, name, field, data)
-    stored = by_names(kind, stored) if isinstance(stored, dict) else stored
+    yield from _unknown_in_parts(old, by_names(kind, stored), new, data)
+
+
+def _unknown_in_parts(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Unknown]:
+    """Find where each field or item of the old value is in the new one, and yield the `unknown_fields` of each pair."""
     old_parts = parts(old, stored)
     new_parts = parts(new, data)
-    # Find where each part of the old value is in the new one, and then search these pairs recursively.
-    moves = {step: step for step in new_parts}
-    if isinstance(old, Mapping) and isinstance(new, Mapping) and len(old) == len(stored):  # 7 and "7" are the same key
-        old_keys = _stored_keys(old, stored)
-        new_keys = _stored_keys(new, data)
-        moves = {old_keys[key]: new_keys[key] for key in new_keys if key in old_keys}
-    elif isinstance(old, Set) and new and len({*map(type, old), *map(type, new)}) > 1:
+    if _is_mixed_set(old, new):
         yield from _unplaced_fields_in_set(old, stored)
         return
+    # `moves` maps each key or position in `stored` to the one in `data`.
+    if isinstance(old, Mapping) and isinstance(new, Mapping) and len(old) == len(stored):
+        old_keys = _stored_keys(old, stored)  # the key 7 may have been stored as "7"
+        new_keys = _stored_keys(new, data)
+        moves = {old_keys[key]: new_keys[key] for key in new_keys if key in old_keys}
     elif _is_list_of_records(old, new, stored):
-        any_new = next(iter(new_parts.values()), UNREADABLE)
-        old_items = [ListItem(old_parts.get(position, any_new), item) for position, item in enumerate(stored)]
-        new_items = [ListItem(new_parts.get(position, any_new), item) for position, item in enumerate(data)]
-        moves, unclear = paired(old_items, new_items)
+        sample = next(iter(new_parts.values()), UNREADABLE)  # supplies the class of an item whose value is not known
+        old_items = _list_items(stored, old_parts, sample)
+        moves, unclear = paired(old_items, _list_items(data, new_parts, sample))
         for position in unclear:
             yield from _unplaced_fields(*old_items[position])
+    else:
+        moves = {step: step for step in new_parts}
     for source, target in moves.items():
-        if target in new_parts and (source in stored if isinstance(stored, dict) else source < len(stored)):
-            yield from unknown_fields(
-                old_parts.get(source, UNREADABLE), stored[source], new_parts[target], data[target]
-            )
+        if target in new_parts and _has(stored, source):
+            old_part = old_parts.get(source, UNREADABLE)
+            yield from unknown_fields(old_part, stored[source], new_parts[target], data[target])
+
+
+def _list_items(data: Any, values: dict[int, Any], default: Any) -> list[ListItem]:
+    return [ListItem(values.get(position, default), item) for position, item in enumerate(data)]
+
+
+def _is_mixed_set(old: Any, new: Any) -> bool:
+    """Whether this is a set that has not been emptied, and whose old and new items are of several classes."""
+    if not isinstance(old, Set) or not new:
+        return False
+    return len({*map(type, old), *map(type, new)}) > 1
 
 
 def _is_list_of_records(old: Any, new: Any, stored: Any) -> bool:
     """Whether this is a list or set whose items may have moved, and may have fields. In a tuple such as
     `tuple[Line, int]`, each item has its place."""
     kind: Any = type(new)
-    if isinstance(stored, dict) or field_names(kind) is not None or NESTED.isdisjoint(map(type, stored)):
+    if isinstance(stored, dict) or field_names(kind) is not None or not _has_nested(stored):
         return False
-    has_places = kind is tuple and 1 < len(stored) == len(new) == len(set(map(type, new)))
-    return not (has_places and (old is UNREADABLE or [*map(type, old)] == [*map(type, new)]))
+    if kind is not tuple:
+        return True
+    new_kinds = [*map(type, new)]
+    has_one_of_each_class = 1 < len(stored) == len(new) == len(set(new_kinds))
+    if not has_one_of_each_class:
+        return True
+    return old is not UNREADABLE and [*map(type, old)] != new_kinds
 
 
 def _not_known(kind: Any, old: Any, stored: Any) -> list[tuple[Any, Any]]:
     """Return the name and the data of each field of a record that its class doesn't know."""
     names = field_names(kind)
+    if names is None:
+        # A `TypedDict` is read as a plain dict, without the keys that it doesn't know.
+        if isinstance(stored, dict) and isinstance(old, Mapping) and old.keys() < stored.keys():
+            return [(name, field) for name, field in stored.items() if name not in old]
+        return []
     tag_field = getattr(getattr(kind, "__struct_config__", None), "tag_field", None)
     if not isinstance(stored, dict):  # an `array_like` Struct stores its tag, and then its fields by position
-        return [] if names is None else list(enumerate(stored))[len(names) + (tag_field is not None) :]
-    if names is not None:
-        if stored.keys() <= names.keys():
-            return []
-        fields_with_value = names.keys() & stored.keys()
-        for name, path in alias_paths(kind):  # a key that is read as an alias is not unknown
-            if len(path) > 1:
-                stored = _without(path, stored)
-            elif name not in fields_with_value and path[0] in stored:  # each field reads only one of its keys
-                stored = _without(path, stored)
-                fields_with_value.add(name)
-        return [(name, field) for name, field in stored.items() if name not in names and name != tag_field]
-    is_typed_dict = isinstance(old, Mapping) and old.keys() < stored.keys()  # it has ignored the unknown keys
-    return [(name, field) for name, field in stored.items() if is_typed_dict and name not in old]
+        known_count = len(names) + (tag_field is not None)
+        return list(enumerate(stored))[known_count:]
+    if stored.keys() <= names.keys():
+        return []
+    stored = _without_aliases(kind, names, stored)
+    return [(name, field) for name, field in stored.items() if name not in names and name != tag_field]
+
+
+def _without_aliases(kind: Any, names: Mapping[str, str], stored: Any) -> Any:
+    """Return a record without the keys that its class reads as the aliases of its fields."""
+    fields_with_value = names.keys() & stored.keys()
+    for name, path in alias_paths(kind):
+        if len(path) > 1:
+            stored = _without(path, stored)
+        elif name not in fields_with_value and path[0] in stored:  # each field reads only one of its keys
+            stored = _without(path, stored)
+            fields_with_value.add(name)
+    return stored
 
 
 def _without(path: list[Any], data: Any) -> Any:
@@ -172,8 +212,8 @@ def incomplete_objects(value: Any, stored: Any) -> Iterator[tuple[Any, Any, list
     kind: Any = type(value)
     if fields := _not_known(kind, value, stored):
         yield value, stored, fields
-    if not NESTED.isdisjoint(map(type, stored.values() if type(stored) is dict else stored)):
-        stored = by_names(kind, stored) if isinstance(stored, dict) else stored
+    if _has_nested(stored):
+        stored = by_names(kind, stored)
         for step, part in parts(value, stored).items():
             yield from incomplete_objects(part, stored[step])
 
@@ -228,14 +268,18 @@ def adopt_defaults(value: Any, data: Any, other: Any, other_data: Any) -> None:
         return
     value_parts = parts(value, data)
     other_parts = parts(other, other_data)
-    if (names := field_names(kind)) is not None:
-        if isinstance(data, dict):
-            names_in_data = {*data, *(name for name, alias in aliases_of(kind) if alias in data)}
-        else:
-            names_in_data = set(list(names)[: len(value_parts)])
-        assign = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
-        for stored_name, name in names.items():
-            if stored_name not in names_in_data and defaults_of(kind)[name] is FACTORY:
-                assign(value, name, getattr(other, name))
+    assign = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
+    for name in _absent_fields(kind, data, len(value_parts)):
+        if defaults_of(kind)[name] is FACTORY:
+            assign(value, name, getattr(other, name))
     for step in value_parts.keys() & other_parts.keys():
         adopt_defaults(value_parts[step], data[step], other_parts[step], other_data[step])
+
+
+def _absent_fields(kind: Any, data: Any, stored_count: int) -> list[str]:
+    """Return the attributes of a class that its plain data lacks. A list has the first `stored_count` of them."""
+    names = field_names(kind) or {}
+    if not isinstance(data, dict):
+        return list(names.values())[stored_count:]
+    aliased = {name for name, alias in aliases_of(kind) if alias in data}
+    return [name for stored_name, name in names.items() if stored_name not in data and stored_name not in aliased]

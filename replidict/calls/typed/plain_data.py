@@ -132,24 +132,35 @@ def plain(value: Any, hook: Callable[[Any], Any], original: Any = None) -> Any:
     elif (fields := fields_of(value)) is not None:
         return plain_fields(value, fields, hook)
     if isinstance(value, Mapping):
-        originals = original if isinstance(original, Mapping) else fields_of(original) or {}
+        originals = _entries_of(original)
         return {_plain_key(key, hook): plain(item, hook, originals.get(key)) for key, item in value.items()}
     if isinstance(value, SEQUENCES):
-        original_items = (
-            original if isinstance(original, SEQUENCES) and len(original) == len(value) else [None] * len(value)
-        )
-        items = [plain(item, hook, original_item) for item, original_item in zip(value, original_items, strict=True)]
+        has_originals = isinstance(original, SEQUENCES) and len(original) == len(value)
+        pairs = zip(value, original if has_originals else [None] * len(value), strict=True)
+        items = [plain(item, hook, original_item) for item, original_item in pairs]
         return tuple(items) if isinstance(value, tuple) else items
     if isinstance(value, Set):
-        original_members = {item: item for item in original} if isinstance(original, Set) else {}
-        items = [plain(item, hook, original_members.get(item)) for item in value]
-        try:
-            return frozenset(items) if isinstance(value, frozenset) else set(items)
-        except TypeError:  # the items have become dicts
-            with suppress(EncodingError):
-                items.sort(key=encode)
-            return items
+        return _plain_set(value, hook, original)
     return hook(value)
+
+
+def _entries_of(value: Any) -> Mapping[Any, Any]:
+    """Return the items of a mapping, or the fields of an object. Any other value has none."""
+    if isinstance(value, Mapping):
+        return value
+    return fields_of(value) or {}
+
+
+def _plain_set(value: Set[Any], hook: Callable[[Any], Any], original: Any) -> Any:
+    """Return a set of plain data or, if its items can't be in a set, a list in an order that all processes share."""
+    originals = {item: item for item in original} if isinstance(original, Set) else {}
+    items = [plain(item, hook, originals.get(item)) for item in value]
+    try:
+        return frozenset(items) if isinstance(value, frozenset) else set(items)
+    except TypeError:  # the items have become dicts
+        with suppress(EncodingError):
+            items.sort(key=encode)
+        return items
 
 
 def plain_fields(value: Any, fields: dict[str, Any], hook: Callable[[Any], Any]) -> Any:
@@ -183,24 +194,34 @@ def without_root(value: Any) -> Any:
 def parts(value: Any, data: Any) -> dict[Any, Any]:
     """Return the fields or items of a value, by their key or position in its plain data. Those that can't be found
     there are left out. A set has no positions, so if its items have one class, any of them stands for each."""
-    if not isinstance(data, dict | list | tuple):
-        return {}
-    value = without_root(value)
-    fields = fields_of(value)
     if isinstance(data, dict):
-        if fields is not None:
-            return {name: field for name, field in fields.items() if name in data}
-        if not isinstance(value, Mapping):
-            return {}
-        if len(value) == len(data) and value.keys() != data.keys():  # the keys were converted
-            return dict(zip(data, value.values(), strict=True))
-        return {key: item for key, item in value.items() if key in data}
-    if isinstance(value, msgspec.Struct) and fields is not None:
+        return _parts_by_key(without_root(value), data)
+    if isinstance(data, list | tuple):
+        return _parts_by_position(without_root(value), len(data))
+    return {}
+
+
+def _parts_by_key(value: Any, data: dict[Any, Any]) -> dict[Any, Any]:
+    if (fields := fields_of(value)) is not None:
+        return {name: field for name, field in fields.items() if name in data}
+    if not isinstance(value, Mapping):
+        return {}
+    if len(value) == len(data) and value.keys() != data.keys():  # the keys were converted
+        return dict(zip(data, value.values(), strict=True))
+    return {key: item for key, item in value.items() if key in data}
+
+
+def _parts_by_position(value: Any, length: int) -> dict[int, Any]:
+    fields = fields_of(value)
+    if isinstance(value, msgspec.Struct) and fields is not None:  # it is `array_like`, and its tag comes first
         first = 0 if value.__struct_config__.tag is None else 1
-        return dict(zip(range(first, len(data)), fields.values(), strict=False))
+        return dict(zip(range(first, length), fields.values(), strict=False))
     if isinstance(value, Set) and len(set(map(type, value))) == 1:
-        return dict.fromkeys(range(len(data)), next(iter(value)))
-    return dict(enumerate(value)) if isinstance(value, SEQUENCES) and len(value) == len(data) else {}
+        any_item = next(iter(value))
+        return dict.fromkeys(range(length), any_item)
+    if isinstance(value, SEQUENCES) and len(value) == length:
+        return dict(enumerate(value))
+    return {}
 
 
 @lru_cache(maxsize=1024)
@@ -213,16 +234,19 @@ def aliases_of(kind: Any) -> list[tuple[str, str]]:
 def alias_paths(kind: Any) -> list[tuple[str, list[Any]]]:
     """Return the name of each field of a pydantic class with each other path of keys under which it can be read."""
     fields = kind.__pydantic_fields__ if is_model(kind) else {}
-    return [
-        (name, path)
-        for name, field in fields.items()
-        for alias in getattr(field.validation_alias, "choices", [field.validation_alias])
-        if isinstance((path := getattr(alias, "path", [alias]))[0], str) and path[0] not in fields
-    ]
+    paths = []
+    for name, field in fields.items():
+        for alias in getattr(field.validation_alias, "choices", [field.validation_alias]):  # an `AliasChoices`, or one
+            path = getattr(alias, "path", [alias])  # an `AliasPath`, a str or None
+            if isinstance(path[0], str) and path[0] not in fields:
+                paths.append((name, path))
+    return paths
 
 
-def by_names(kind: Any, stored: dict[Any, Any]) -> dict[Any, Any]:
+def by_names(kind: Any, stored: Any) -> Any:
     """Return a record that also has each field under its own name, if it was stored under an alias."""
+    if not isinstance(stored, dict):
+        return stored
     aliased_fields: dict[Any, Any] = {}
     for name, path in alias_paths(kind):
         with suppress(LookupError, TypeError):

@@ -37,7 +37,18 @@ class _Read(NamedTuple):
     key: Hashable
     owner: Any
     marks: dict[int, Any]
+    """The field values that only this object and its shallow copies have, by their ids."""
     unknown: list[tuple[Any, Any]]
+    """The name and the data of each field that the object lacks."""
+
+    def is_origin_of(self, value: Any, field_ids: set[int]) -> bool:
+        """Whether a value, whose fields have these ids, is this object or a shallow copy of it."""
+        if value is self.owner:
+            return True
+        if type(value) is not type(self.owner) or not self.marks:
+            return False
+        shared_marks = field_ids & self.marks.keys()
+        return 2 * len(shared_marks) >= len(self.marks)
 
 
 class RecentReads:
@@ -71,14 +82,18 @@ class RecentReads:
             self._size = 0
         self._size += size + OBJECT_BYTES * len(incomplete)
         for instance, record, unknown_fields in reversed(incomplete):  # the outermost object comes last, and wins
-            field_ids = set(map(id, _children(instance)))
-            # A copy of the instance will share these field values with it, and can be recognized by their ids.
-            unique_values = {id(each): each for each in _children(record) if id(each) in field_ids and _is_mark(each)}
-            # A validator may have moved the data to a field that the class knows.
-            if unknown := [(name, field) for name, field in unknown_fields if id(field) not in unique_values]:
-                # A later write may find this read by its key, by its class, or by the id of the instance or a field.
-                index_keys = [(key,), type(instance), id(instance), *unique_values]
-                self._newer.update(dict.fromkeys(index_keys, _Read(key, instance, unique_values, unknown)))
+            self._remember(key, instance, record, unknown_fields)
+
+    def _remember(self, key: Hashable, instance: Any, record: Any, unknown_fields: list[tuple[Any, Any]]) -> None:
+        """Remember one object that was read from the plain data `record`, under each clue that `_origins` may have."""
+        marks = _marks_of(instance, record)
+        # A validator may have moved the data of an unknown field to one that the class knows. Then it is not lost.
+        lacking = [(name, field) for name, field in unknown_fields if id(field) not in marks]
+        if not lacking:
+            return
+        read = _Read(key, instance, marks, lacking)
+        clues = [(key,), type(instance), id(instance), *marks]
+        self._newer.update(dict.fromkeys(clues, read))
 
     def lost(
         self, key: Hashable, value: Any, present: bytes | None, data: bytes, decode: Callable[[bytes], Any]
@@ -88,7 +103,8 @@ class RecentReads:
 
         `value`, encoded as `data`, is about to replace the encoded value `present` under the full key `key`.
         """
-        if not (reads := self._origins(key, value, present is None)):
+        reads = self._origins(key, value, is_absent=present is None)
+        if not reads:
             return
         # Several objects may have the same field with the same content, so count how often each occurs. A field is lost
         # if the new data has it less often than it was read.
@@ -99,9 +115,11 @@ class RecentReads:
             for name, field in read.unknown:
                 entry = (name, repr(field))
                 read_counts[entry] += 1
+                if new_counts[entry] >= read_counts[entry]:
+                    continue
                 # If another write has removed the field since the read, this write is not to blame.
                 was_already_gone = old_counts is not None and read.key == key and old_counts[entry] < read_counts[entry]
-                if new_counts[entry] < read_counts[entry] and not was_already_gone:
+                if not was_already_gone:
                     yield type(read.owner), name, read.key
 
     def _find(self, clue: Any) -> _Read | None:
@@ -111,24 +129,26 @@ class RecentReads:
         """Return the remembered reads from which the parts of a value seem to be copied. `is_absent` says whether the
         key to be written is absent from the dict."""
         origins = {}
-        # Find the parts that are objects that were read, or shallow copies of them. A copy has the same class, and
-        # shares at least half of the field values that are unique to that read (`marks`).
         for part in _walk(value):
             field_ids = set(map(id, _children(part)))
-            for read in filter(None, map(self._find, [id(part), *field_ids])):
-                shares_fields = 2 * len(field_ids & read.marks.keys()) >= len(read.marks) > 0
-                is_copy = type(part) is type(read.owner) and shares_fields
-                if part is read.owner or is_copy:
+            for clue in [id(part), *field_ids]:
+                read = self._find(clue)
+                if read is not None and read.is_origin_of(part, field_ids):
                     origins[id(read)] = read
-        if origins or not is_absent:
-            return list(origins.values())
-        # A deep copy shares nothing. So for an absent key, assume that the value was last read from this key, as with
-        # `pop`, or else that it is a copy of a similar object of the same class.
-        if (last_read := self._find((key,))) is not None:
-            return [last_read]
-        return [
-            last_read for part in _walk(value) if (last_read := self._find(type(part))) and _resembles(part, last_read)
-        ][:1]
+        if not origins and is_absent:
+            return self._guess_origin(key, value)
+        return list(origins.values())
+
+    def _guess_origin(self, key: Hashable, value: Any) -> list[_Read]:
+        """Return the likely origin, if any, of a deep copy, which shares nothing with it. That is the last read of this
+        key, as after `pop`, or else that of a similar object of the same class."""
+        if (last_of_key := self._find((key,))) is not None:
+            return [last_of_key]
+        for part in _walk(value):
+            last_of_class = self._find(type(part))
+            if last_of_class is not None and _resembles(part, last_of_class):
+                return [last_of_class]
+        return []
 
 
 def _resembles(value: Any, read: _Read) -> bool:
@@ -145,6 +165,12 @@ def _is_flat_and_complete(value: Any, stored: Any) -> bool:
     if type(stored) is not dict or (names := field_names(kind)) is None:
         return False
     return stored.keys() <= names.keys() and NESTED.isdisjoint(map(type, stored.values()))
+
+
+def _marks_of(instance: Any, record: Any) -> dict[int, Any]:
+    """Return the marks that an object has taken over from its plain data, by their ids."""
+    field_ids = set(map(id, _children(instance)))
+    return {id(each): each for each in _children(record) if id(each) in field_ids and _is_mark(each)}
 
 
 def _is_mark(data: Any) -> bool:

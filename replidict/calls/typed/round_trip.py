@@ -101,19 +101,27 @@ class RoundTrips:
         back = without_root(back)
         value_parts = parts(value, data)
         back_parts = parts(back, data)
-        fields = fields_of(value)
         has_other_keys = isinstance(value, Mapping) and value.keys() != back.keys()
-        if isinstance(value, Set) or has_other_keys or not value_parts or value_parts.keys() != back_parts.keys():
+        do_parts_match = bool(value_parts) and value_parts.keys() == back_parts.keys()
+        if isinstance(value, Set) or has_other_keys or not do_parts_match:  # it can't be compared part by part
             return self._converter.dump_own(value)
         restored = {step: self._restored(part, back_parts[step], data[step]) for step, part in value_parts.items()}
-        if not isinstance(data, dict):
-            return type(data)(restored.get(position, item) for position, item in enumerate(data))
+        if isinstance(data, dict):
+            return data | restored | self._omitted_fields(value, back, data)
+        items = [restored.get(position, item) for position, item in enumerate(data)]
+        return type(data)(items)
+
+    def _omitted_fields(self, value: Any, back: Any, data: dict[Any, Any]) -> dict[Any, Any]:
+        """Return the own data of the fields that a serializer has left out, unless they came back unchanged anyway."""
+        fields = fields_of(value) or {}
         back_fields = fields_of(back) or {}
-        for name, field in (fields or {}).items():
-            # Add the fields that the serializer has left out, unless they came back unchanged anyway.
-            if name not in data and (name not in back_fields or differences(field, back_fields[name])):
-                restored[name] = self._converter.dump_own(field)
-        return data | restored
+        omitted = {}
+        for name, field in fields.items():
+            if name in data:
+                continue
+            if name not in back_fields or differences(field, back_fields[name]):
+                omitted[name] = self._converter.dump_own(field)
+        return omitted
 
     def _second_trip_changes(self, trip: Trip, again: Callable[[Any], Trip]) -> list[Difference]:
         """Return what a second round trip would change."""
