@@ -395,10 +395,14 @@ def check_no_pairs(
     A tuple can be a key, too. So call this only if none of the keys was present.
     """
     for pair in absent_keys:
-        if type(pair) is not tuple or len(pair) != 2 or (data := stored_value_of(pair[0])) is None:
+        if type(pair) is not tuple or len(pair) != 2:
+            continue
+        key, value = pair
+        data = stored_value_of(key)
+        if data is None:
             continue
         try:
-            encoded = encode(pair[1])
+            encoded = encode(value)
         except Exception:  # noqa: BLE001 -- a value that can't be encoded can't be in the dict
             reraise_signal()
             continue

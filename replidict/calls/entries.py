@@ -100,7 +100,7 @@ def jobs_of(
         if page_size is None or len(numbers) < page_size:
             break
         after = numbers[-1]
-        page_size = 2 * page_size
+        page_size = 2 * page_size  # too few of the candidates were in this state
     return jobs[:limit]
 
 

@@ -41,15 +41,15 @@ def error_text(reason: str | BaseException, unrelated: BaseException | None = No
 def _related(error: BaseException, unrelated: BaseException | None) -> Iterator[tuple[str, BaseException]]:
     """Yield an exception, its causes and the members of its groups, each with the words that link it to the previous
     one. The members of a group come before the group, whose own message rarely says much."""
-    stack = [("", error, False)]
+    stack = [("", error, False)]  # the flag says whether this is a group whose members are done
     seen = {id(error)}
     while stack:
-        link, error, is_expanded = stack.pop()
-        if isinstance(error, BaseExceptionGroup) and not is_expanded:
+        link, error, are_members_done = stack.pop()
+        if isinstance(error, BaseExceptionGroup) and not are_members_done:
             stack.append(("; in ", error, True))
-            related = [
-                ("; " if index else link, each) for index, each in enumerate(error.exceptions[: VISITED_MAX // 2])
-            ]
+            members = error.exceptions[: VISITED_MAX // 2]
+            # The first member takes the group's place, and so its link.
+            related = [(link if index == 0 else "; ", each) for index, each in enumerate(members)]
         else:
             yield link, error
             related = _causes(error, unrelated)

@@ -217,7 +217,16 @@ class Keyspace:
                 yield from waiter.read_barrier(seconds)
             items = find_together(self.machine, [*full_keys.values()])
             return {key: item for key, item in zip(full_keys, items, strict=True) if item is not None}
-        encoded = {key: data for key, full_key in full_keys.items() if (data := find_key(full_key)) is not None}
+        return (yield from self._fetching_many(waiter, full_keys, seconds, linearizable))
+
+    def _fetching_many(
+        self, waiter: Waiter, full_keys: dict[Any, Any], seconds: float, linearizable: bool
+    ) -> Steps[dict[Any, Item]]:
+        """Ask the node for full keys with one query. Both `full_keys` and the result are by the caller's keys."""
+        encoded = {}
+        for key, full_key in full_keys.items():
+            if (data := find_key(full_key)) is not None:  # otherwise no such key can be stored
+                encoded[key] = data
         # The node would drop the connection if the query didn't fit into a message.
         size = sum(map(len, encoded.values()))
         max_bytes = self.options.max_frame_bytes // 2
@@ -435,9 +444,8 @@ def warn_of_missing_separator(keyspace: Keyspace) -> None:
     # A plain word gets a warning only if it overlaps with another such prefix that the program has used.
     if prefix.isalpha():
         earlier_prefixes = keyspace.warned.bare_prefixes
-        related = [
-            each for each in earlier_prefixes.copy() - {prefix} if each.startswith(prefix) or prefix.startswith(each)
-        ]
+        others = earlier_prefixes.copy() - {prefix}
+        related = [each for each in others if each.startswith(prefix) or prefix.startswith(each)]
         if len(earlier_prefixes) < BARE_PREFIXES_MAX:
             earlier_prefixes.add(prefix)
         if not related:

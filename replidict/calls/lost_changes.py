@@ -209,7 +209,7 @@ def _changes(uses: tuple[_Use, ...], value: Any) -> bool:
                 candidates = [[] for _ in candidates]  # the default is most likely a container
             elif name == "get":
                 candidates = [item for part in candidates for item in _items_of(part)]
-            else:
+            else:  # the result of any other method is not known to be a part of the value
                 return False
     return False
 
@@ -256,6 +256,10 @@ def _instructions(code: CodeType) -> list[dis.Instruction]:
     return [each for each in dis.get_instructions(code) if each.opname not in _IGNORED]
 
 
+def _name_of(instruction: dis.Instruction) -> str:
+    return _NEWER_NAMES.get((instruction.opname, instruction.argrepr), instruction.opname)
+
+
 def _is_augmented(code: CodeType, offset: int) -> bool:
     """Whether the instruction at this offset reads the target of an augmented assignment, which copies it first."""
     instructions = _instructions(code)
@@ -270,7 +274,7 @@ def _is_calling(frame: FrameType, method: str) -> bool:
     *earlier, running = instructions[: bisect_right(instructions, frame.f_lasti, key=attrgetter("offset"))]
     if running.opname == "SEND":
         return True
-    if _NEWER_NAMES.get((running.opname, running.argrepr), running.opname) == "BINARY_SUBSCR":
+    if _name_of(running) == "BINARY_SUBSCR":
         return method == "__getitem__"
     # In the source, a call begins where the expression for its method does.
     start = attrgetter("positions.lineno", "positions.col_offset")
@@ -293,43 +297,64 @@ def _uses(instructions: list[dis.Instruction], start: int) -> Iterator[_Use]:
     """Follow the value that is on top of the stack before the instruction `start`, and yield what is done to it. Stop
     at any instruction that is not understood, so that there are no false warnings."""
     depth = 0  # how many items are on the stack above the value
-    is_calling = False  # whether the arguments for a method of the value are being evaluated
-    method = ""
-    for position, instruction in enumerate(islice(instructions, start, None), start):
-        name = _NEWER_NAMES.get((instruction.opname, instruction.argrepr), instruction.opname)
-        if name == "SWAP" or instruction.opcode in dis.hasjrel:
-            return
+    following = _until_jump(instructions, start)
+    for position, instruction in following:
+        name = _name_of(instruction)
         effect = dis.stack_effect(instruction.opcode, instruction.arg)
-        if is_calling:
-            depth += effect
-            is_calling = depth > 0
-            if not is_calling and method == "get":  # this instruction makes the call
-                argument_count = instruction.argval
-                if argument_count != 1 and not _has_new_default(instructions, position):
-                    return  # the result may be the default, which the program may keep
-        elif depth == 0 and name in ("LOAD_ATTR", "LOAD_METHOD"):
-            depth = effect
-            is_calling = depth > 0  # a method is loaded together with its object
-            method = instruction.argval
-            yield _Use("method" if is_calling else "attribute", instruction.argval)
-        elif name == "COPY" and instruction.argval > depth:  # it copies the value, or an item below it
-            # `+=` copies its target, and then its key. So do `:=` and `a = b = ...`, but they load no attribute next.
-            is_target = instruction.argval == depth + 1
-            if is_target and (depth or instructions[position + 1].opname == "LOAD_ATTR"):
-                yield _Use("assign")
-            return
-        elif (use := _USES_BY_DEPTH.get((name, depth))) is not None:
+        loads_attribute = depth == 0 and name in ("LOAD_ATTR", "LOAD_METHOD")
+        if (use := _USES_BY_DEPTH.get((name, depth))) is not None:
             yield use
             if use.kind != "item":
                 return
-            depth = 0
+            depth = 0  # from now on, follow the item
+        elif loads_attribute and effect == 0:
+            yield _Use("attribute", instruction.argval)
+        elif loads_attribute:  # the stack grows, because a method is loaded together with its object
+            yield _Use("method", instruction.argval)
+            call = _skip_arguments(following)
+            if call is None or (instruction.argval == "get" and _has_shared_default(instructions, call)):
+                return
+        elif name == "COPY" and instruction.argval > depth:  # it copies the value, or an item below it
+            if _copies_target(instructions, position, depth):
+                yield _Use("assign")
+            return
         else:
             depth += effect
             if depth <= 0:  # the instruction has consumed the value
                 return
 
 
-def _has_new_default(instructions: list[dis.Instruction], call: int) -> bool:
-    """Whether the last argument of the call at this position is an empty list or dict that was made for it."""
+def _until_jump(instructions: list[dis.Instruction], start: int) -> Iterator[tuple[int, dis.Instruction]]:
+    """Yield each instruction with its position, up to one that jumps or reorders the stack."""
+    for position, instruction in enumerate(islice(instructions, start, None), start):
+        if instruction.opname == "SWAP" or instruction.opcode in dis.hasjrel:
+            return
+        yield position, instruction
+
+
+def _skip_arguments(following: Iterator[tuple[int, dis.Instruction]]) -> int | None:
+    """Consume the instructions up to the call of the method that was just loaded. Returns the position of that call, or
+    None if they end before it."""
+    depth = 1
+    for position, instruction in following:
+        depth += dis.stack_effect(instruction.opcode, instruction.arg)
+        if depth <= 0:
+            return position
+    return None
+
+
+def _has_shared_default(instructions: list[dis.Instruction], call: int) -> bool:
+    """Whether the call of `get` at this position may return a default that the program keeps. That is any default but
+    an empty list or dict that was made for the call."""
+    argument_count = instructions[call].argval
     last = instructions[call - 2 if instructions[call - 1].opname == "PRECALL" else call - 1]
-    return last.opname in ("BUILD_LIST", "BUILD_MAP") and not last.arg
+    is_new = last.opname in ("BUILD_LIST", "BUILD_MAP") and not last.arg
+    return argument_count != 1 and not is_new
+
+
+def _copies_target(instructions: list[dis.Instruction], position: int, depth: int) -> bool:
+    """Whether the `COPY` at this position copies the value as the target of `value[key] += 1` or `value.name += 1`."""
+    if instructions[position].argval != depth + 1:  # it copies something else
+        return False
+    # `:=` and `a = b = ...` also copy the value, but they have no key above it, and load no attribute next.
+    return depth > 0 or instructions[position + 1].opname == "LOAD_ATTR"

@@ -80,7 +80,6 @@ def write_if_unchanged(
     no_op: Prepared,
     subject: str,
     seconds: float,
-    first_write: Prepared | None = None,
 ) -> Steps[tuple[cmd.Result, Answer]]:
     """Submit the write that `prepare` returns. If the value has changed in the meantime, call `prepare` again. Returns
     two values: the result of the write (None if there was nothing to write) and the answer from `prepare`.
@@ -93,43 +92,54 @@ def write_if_unchanged(
         subject: A description of the value for the error message, such as "the last key". The error is raised if other
             writers keep changing the value.
         seconds: The timeout for the whole call.
-        first_write: A write to submit before the first call of `prepare`, or None. If its result is a list,
-            `prepare` is not called, and that list is returned with the answer None.
     """
-    copy = waiter.copy
-    deadline = copy.clock() + seconds
-    is_current = False  # whether the copy is known to include every write from before this call
-    if first_write is not None or not copy.is_readable:  # `prepare` would wait until the copy can be read
-        result = yield from waiter.write(first_write or no_op, seconds)
-        if isinstance(result, list):
-            return result, None  # type: ignore[return-value]  # there is no answer
-        is_current = True
-    while True:
-        write = None
-        seconds_left = seconds
+    deadline = waiter.copy.clock() + seconds
+    # The first attempt reads a copy that may be stale. Any write, even one that fails, brings the copy up to date.
+    write = None
+    if waiter.copy.is_readable:  # otherwise `prepare` would wait until it is
         try:
             write, answer = yield from prepare()
-        except Exception as error:
-            # The error may be due to a stale copy. If so, write `no_op` to catch up, and read again.
+        except Exception as error:  # if the stale copy is not the cause, the next attempt raises it again
             reraise_signal()
-            node_is_silent = type(error) is NotCommitted  # the node of a partial copy has not answered
-            if is_current or node_is_silent:
+            if type(error) is NotCommitted:  # the node of a partial copy has not answered
                 raise
-        if is_current:
-            if write is None:
-                return None, answer
-            seconds_left = deadline - copy.clock()
-            if seconds_left <= 0:
-                raise NotCommitted(
-                    f"this call wrote nothing, because other writers kept changing {subject} for {rounded(seconds)} s: "
-                    "try again"
-                )
-        result = yield from waiter.write(write or no_op, seconds_left)
-        # A revision or True means success. False needs its own test, because a bool is an int.
-        has_succeeded = isinstance(result, int) and result is not False
-        if write is not None and has_succeeded:
+    result = yield from waiter.write(write or no_op, seconds)
+    if write is not None and _has_succeeded(result):
+        return result, answer
+    return (yield from _write_from_current_copy(waiter, prepare, subject, seconds, deadline))
+
+
+def _write_from_current_copy(
+    waiter: Waiter,
+    prepare: Callable[[], Steps[tuple[Prepared | None, Answer]]],
+    subject: str,
+    seconds: float,
+    deadline: float,
+) -> Steps[tuple[cmd.Result, Answer]]:
+    """The rest of `write_if_unchanged`, once the copy includes every write from before the call. Now it is final if
+    `prepare` raises an error or finds nothing to write."""
+    while True:
+        try:
+            write, answer = yield from prepare()
+        except Exception:
+            reraise_signal()
+            raise
+        if write is None:
+            return None, answer
+        seconds_left = deadline - waiter.copy.clock()
+        if seconds_left <= 0:
+            raise NotCommitted(
+                f"this call wrote nothing, because other writers kept changing {subject} for {rounded(seconds)} s: "
+                "try again"
+            )
+        result = yield from waiter.write(write, seconds_left)
+        if _has_succeeded(result):
             return result, answer
-        is_current = True
+
+
+def _has_succeeded(result: cmd.Result) -> bool:
+    """Whether a result is a revision or True."""
+    return isinstance(result, int) and result is not False
 
 
 # -- increments -------------------------------------------------------------------------------------------------------
@@ -187,14 +197,17 @@ def with_sums(
             item = items.get(canonical)
             checks.append((write.key, _revision_in(item)))
             pending_values[canonical] = None if item is None else item.value
-        by = DEFAULT_CODEC.decode(write.by)
-        default = DEFAULT_CODEC.decode(write.default)
-        key = decode_key(write.key)
-        total = added(key, pending_values[canonical], by, default, values)
-        data = values.encode(total, key)
+        data = _encoded_sum(write, pending_values[canonical], values)
         pending_values[canonical] = data
         writes.append(cmd.Rewrite(write.key, data))
     return replace(transaction, checks=checks, writes=writes)
+
+
+def _encoded_sum(increment: cmd.Increment, present: bytes | None, values: ValueCodec) -> bytes:
+    by = DEFAULT_CODEC.decode(increment.by)
+    default = DEFAULT_CODEC.decode(increment.default)
+    key = decode_key(increment.key)
+    return values.encode(added(key, present, by, default, values), key)
 
 
 # -- write operations -------------------------------------------------------------------------------------------------
@@ -507,10 +520,11 @@ class Operations(Generic[K, V]):
         if revision is not None and self._values.warns_of_unknown:
             self._values.over(self._keyspace.peek(key), data, key, value)  # warns if unknown fields are dropped
         result = yield from waiter.write(modifiers.if_at(encoded, revision, data), seconds)
-        # The result is a revision only if the value was stored.
-        if revision is None and isinstance(result, int):
+        if not isinstance(result, int):  # it is a revision only if the value was stored
+            return None
+        if revision is None:
             self._values.over(None, data, key, value)  # warns if the value is a copy that lacks unknown fields
-        return result if isinstance(result, int) else None
+        return result
 
     def _set_if_matches(
         self,
@@ -563,49 +577,63 @@ class Operations(Generic[K, V]):
         encoded = self._keyspace.encode_lookup(key)
         if encoded is None:
             raise KeyError(key)
-
-        def prepare() -> Steps[tuple[Prepared, Any]]:
-            item = yield from self.find(waiter, encoded, seconds)
-            if item is None:
-                raise KeyError(key)
-            return _removal(cmd.Remove(encoded, item.revision)), self._values.decode(key, item.value)
-
+        prepare = partial(self._prepare_pop, waiter, key, encoded, seconds)
         subject = f"the value of key {brief(key)}"
         direct_pop = self._take(encoded, self._size_of(key))
-        result, value = yield from write_if_unchanged(waiter, prepare, NOTHING, subject, seconds, direct_pop)
-        if not isinstance(result, list):
+        if direct_pop is None:
+            _, value = yield from write_if_unchanged(waiter, prepare, NOTHING, subject, seconds)
             return value
-        _, data = result  # the direct pop has succeeded, and returned the encoded pair
-        return self._values.decode(key, data)
+        deadline = waiter.copy.clock() + seconds
+        popped = yield from waiter.write(direct_pop, seconds)
+        if isinstance(popped, list):  # the encoded key and value
+            _, data = popped
+            return self._values.decode(key, data)
+        # The key is absent, or not every machine can decode its value.
+        _, value = yield from _write_from_current_copy(waiter, prepare, subject, seconds, deadline)
+        return value
+
+    def _prepare_pop(self, waiter: Waiter, key: K, encoded: bytes, seconds: float) -> Steps[tuple[Prepared, Any]]:
+        """Read a key. Returns a write that removes it if it is unchanged, and its decoded value."""
+        item = yield from self.find(waiter, encoded, seconds)
+        if item is None:
+            raise KeyError(key)
+        return _removal(cmd.Remove(encoded, item.revision)), self._values.decode(key, item.value)
 
     def popitem(self, waiter: Waiter, seconds: float) -> Steps[tuple[Any, Any]]:
         """Remove and return the pair that was inserted last.
 
-        As in `pop`, the first write pops it directly if it can. Otherwise, the pair is read and decoded here, and then
-        removed if it is unchanged.
+        As in `pop`, the state machine pops it directly if it can. Otherwise, the pair is read and decoded here, and
+        then removed if it is unchanged.
         """
-        keyspace = self._keyspace
-
-        def prepare() -> Steps[tuple[Prepared, tuple[Any, Any]]]:
-            item = yield from keyspace.finding_last(waiter, seconds)
-            # A view with a type skips the records of schedules.
-            if item is not None and self._is_hidden(keyspace.decode(item.key), item.value):
-                item = yield from self._find_last_shown(waiter, seconds)
-            if item is None:
-                raise KeyError("popitem(): dictionary is empty")
-            key = keyspace.decode(item.key)
-            # In a sub-dict, pairs that are inserted before the write is applied may be ignored.
-            removal = _removal(cmd.Remove(item.key, item.revision, last=not keyspace.prefix))
-            return removal, (key, self._values.decode(key, item.value))
-
-        # Once the first write is applied, the copy includes every key that was inserted before the call.
-        first_write = NOTHING if keyspace.prefix else self._take(None)
-        result, pair = yield from write_if_unchanged(waiter, prepare, NOTHING, "the last key", seconds, first_write)
-        if not isinstance(result, list):
+        prepare = partial(self._prepare_popitem, waiter, seconds)
+        subject = "the last key"
+        # A sub-dict can't pop directly. It only catches up, to see every key that was inserted before the call.
+        first_write = NOTHING if self._keyspace.prefix else self._take(None)
+        if first_write is None:
+            _, pair = yield from write_if_unchanged(waiter, prepare, NOTHING, subject, seconds)
             return pair
-        encoded, data = result  # the first write has removed the pair, and returned it
-        key = decode_key(encoded)
-        return key, self._values.decode(key, data)
+        deadline = waiter.copy.clock() + seconds
+        popped = yield from waiter.write(first_write, seconds)
+        if isinstance(popped, list):  # the encoded key and value
+            encoded, data = popped
+            key = decode_key(encoded)
+            return key, self._values.decode(key, data)
+        _, pair = yield from _write_from_current_copy(waiter, prepare, subject, seconds, deadline)
+        return pair
+
+    def _prepare_popitem(self, waiter: Waiter, seconds: float) -> Steps[tuple[Prepared, tuple[Any, Any]]]:
+        """Read the last pair. Returns a write that removes it if it is unchanged, and the decoded pair."""
+        keyspace = self._keyspace
+        item = yield from keyspace.finding_last(waiter, seconds)
+        # A view with a type skips the records of schedules.
+        if item is not None and self._is_hidden(keyspace.decode(item.key), item.value):
+            item = yield from self._find_last_shown(waiter, seconds)
+        if item is None:
+            raise KeyError("popitem(): dictionary is empty")
+        key = keyspace.decode(item.key)
+        # In a sub-dict, pairs that are inserted before the write is applied may be ignored.
+        removal = _removal(cmd.Remove(item.key, item.revision, last=not keyspace.prefix))
+        return removal, (key, self._values.decode(key, item.value))
 
     def _find_last_shown(self, waiter: Waiter, seconds: float) -> Steps[Item | None]:
         """Return the last item that the view doesn't hide, or None if there is none."""
@@ -769,11 +797,7 @@ class Operations(Generic[K, V]):
         deadline = clock() + seconds
         written_count = 0
         results = list[cmd.Result]()
-        max_weight: float = math.inf
-        if self._copy.proposals.has_token:  # with an access token, a command may have only so many operations
-            is_transaction = overhead > 0  # a plain `Update` has no overhead per entry
-            operations_per_entry = CHECKED_OPERATIONS if is_transaction else 1
-            max_weight = BATCH_WORK // operations_per_entry
+        max_weight = self._max_weight(is_transaction=overhead > 0)  # a plain `Update` has no overhead per entry
         for part, size in in_commands(entries, self._options.max_command_bytes, overhead, max_weight):
             try:
                 seconds_left = max(deadline - clock(), 0.0) if written_count else seconds
@@ -786,6 +810,12 @@ class Operations(Generic[K, V]):
             results.append(result)
             written_count += len(part)
         return results
+
+    def _max_weight(self, is_transaction: bool) -> float:
+        """Return how much the keys of one command may weigh. Only a process with an access token has a limit."""
+        if not self._copy.proposals.has_token:
+            return math.inf
+        return BATCH_WORK // CHECKED_OPERATIONS if is_transaction else BATCH_WORK
 
     def increment(
         self,

@@ -89,6 +89,12 @@ class _Subscription:
     place: int = 0
     needs_probe: bool = False
 
+    def end_batch(self, has_backlog: bool) -> None:
+        """Note that the last request of a batch has ended or got a job. A backlog makes the next batch larger."""
+        self.last = None
+        self.was_empty = not has_backlog
+        self.batch = min(self.batch * GROWTH, BATCH_MAX) if has_backlog else 1
+
 
 @dataclass(eq=False, slots=True)
 class Prefetched:
@@ -182,16 +188,28 @@ class Prefetcher:
         or an error."""
         with self._lock:
             self._collect()
-            if (queues := self._queues_to_ask()) and (free_slots := self._free_slots()) > 0:
-                used_slots = len(self._taken) + len(self._ready) + len(self._unanswered)
-                is_worth_a_batch = free_slots >= min(used_slots, BATCH_MAX // 2)  # about half of the limit is free
-                # Send at once only if there are ended jobs to report, or a queue probably has more. Otherwise, leave it
-                # to the thread, which waits for a larger batch.
-                if is_worth_a_batch and (self._ended or not all(queue.was_empty for queue in queues)):
-                    self._send()
-                else:
-                    self._send_soon()
-            return self._error is not None or (bool(self._ready) and self._room(len(self._taken)) > 0)
+            self._plan_requests()
+            return self._error is not None or self._has_job_with_room()
+
+    def _plan_requests(self) -> None:
+        """If there is room for more jobs, request them at once, or leave it to the thread, which waits for a larger
+        batch."""
+        queues = self._queues_to_ask()
+        if not queues:
+            return
+        free_slots = self._free_slots()
+        if free_slots <= 0:
+            return
+        used_slots = len(self._taken) + len(self._ready) + len(self._unanswered)
+        is_worth_a_batch = free_slots >= min(used_slots, BATCH_MAX // 2)  # about half of the limit is free
+        is_urgent = self._ended or not all(queue.was_empty for queue in queues)  # jobs to report, or a backlog
+        if is_worth_a_batch and is_urgent:
+            self._send()
+        else:
+            self._send_soon()
+
+    def _has_job_with_room(self) -> bool:
+        return bool(self._ready) and self._room(len(self._taken)) > 0
 
     def take(self) -> Prefetched | None:
         """Return the next job that has arrived, if there is room for it.
@@ -200,22 +218,24 @@ class Prefetcher:
         """
         with self._lock:
             self._collect()
-            if (error := self._copy.failure or self._error) is not None:
+            error = self._copy.failure or self._error
+            if error is not None:
                 if isinstance(error, TooManyQueues):  # the caller may make room, and go on
                     self._error = None
                 raise_copy(error)
-            while self._ready and self._room(len(self._taken)) > 0:
+            while self._has_job_with_room():
                 request = self._ready.popleft()
                 self._copy.leases.expire_if_overdue(request.lease)
-                if request.state is HELD:
-                    # This process may have finished the job already, and then lost its lease in a pause before the job
-                    # was removed. In that case, remove the job now, instead of running it again.
-                    earlier_lease = self._finishing.get(_version_of(request))
-                    job = self._begin(request)
-                    if earlier_lease is None or not earlier_lease.was_paused:
-                        self._plan_probes()  # look for more urgent jobs in the other queues now and then
-                        return job
+                if request.state is not HELD:
+                    continue
+                earlier_lease = self._finishing.get(_version_of(request))
+                job = self._begin(request)
+                if earlier_lease is not None and earlier_lease.was_paused:
+                    # This process has finished the job already, but lost its lease in a pause before the removal.
                     self._end(job, DONE)
+                    continue
+                self._plan_probes()  # look for more urgent jobs in the other queues now and then
+                return job
             return None
 
     def take_now(self, prefix: str) -> Prefetched | None:
@@ -338,13 +358,8 @@ class Prefetcher:
             if state is WAITING:
                 queue.was_empty = True
                 continue
-            # The last request of a batch is the only one that may wait for a job. If it didn't have to, the queue has a
-            # backlog, so the next batch is larger.
             if request is queue.last:
-                queue.last = None
-                was_granted_at_once = request.write.result is True
-                queue.was_empty = not was_granted_at_once
-                queue.batch = 1 if queue.was_empty else min(queue.batch * GROWTH, BATCH_MAX)
+                queue.end_batch(has_backlog=request.write.result is True)  # it was granted without waiting
             if state is HELD:
                 self._on_grant(queue, request)
             elif request.error is not None:

@@ -54,7 +54,8 @@ def set_quota(
         warn_caller(f"the prefix {brief(prefix)} of a quota is not a pattern: write {brief(prefix.rstrip('*'))}")
     if size is not None and evict is None:
         yield from _warn_if_evicting(waiter, full_prefix, seconds)
-    yield from waiter.write(Prepared(cmd.SetQuota(full_prefix, size, bool(evict)), 32 + len(full_prefix)), seconds)
+    operation = cmd.SetQuota(full_prefix, size, bool(evict))
+    yield from waiter.write(Prepared(operation, 32 + len(full_prefix)), seconds)
     if size is not None and evict:
         yield from warn_of_size(waiter, full_prefix, seconds)
 

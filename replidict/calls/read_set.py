@@ -240,19 +240,25 @@ class ReadSet:
         is_range = bool(prefix) or limit is not None
         if is_range and not self.whole:
             return self._page_of_range(prefix, after, limit, reverse)
-        # From here on, any write to the dict conflicts with the transaction.
+        return self._page_of_whole(prefix, after, limit, reverse)
+
+    def _page_of_whole(self, prefix: str, after: str | None, limit: int | None, reverse: bool) -> list[tuple[str, Any]]:
+        """Read a page, and make the transaction depend on the whole dict. Raises `Changed` if the page doesn't fit the
+        earlier reads."""
+        machine = self._machine
         self._depend_on_whole()
-        # Reading a page can take a while, so read it first, and then check that the earlier reads saw the same state.
-        visible_map = self._machine.readable
+        readable = machine.readable
         revision, pairs = self._keyspace.pairs(prefix, after, limit, reverse)
-        is_same_state = revision == self.revision == self._machine.revision and self._machine.readable is self._readable
-        if not is_same_state and self.whole:  # an earlier read has already relied on the old state of all keys
-            self._abort()
-        if not is_same_state and self._seen:  # the earlier reads of single keys may still be valid
-            self.everything("")  # check them against a copy of the dict, which writers can't disturb
-            return self._page_of_copy(prefix, after, limit, reverse)
+        # Reading a page can take a while, so check only afterwards that the earlier reads saw the same state.
+        is_same_state = revision == self.revision == machine.revision and machine.readable is self._readable
+        if not is_same_state:
+            if self.whole:  # an earlier read has relied on the old state of all keys
+                self._abort()
+            if self._seen:  # the earlier reads of single keys may still be valid
+                self.everything("")  # check them against a copy of the dict, which writers can't disturb
+                return self._page_of_copy(prefix, after, limit, reverse)
         self.revision = revision
-        self._readable = visible_map
+        self._readable = readable
         self.whole = True
         return pairs
 
@@ -269,18 +275,9 @@ class ReadSet:
         is_first = not self.has_read
         readable = self._machine.readable
         revision, pairs = self._keyspace.pairs(prefix, after, limit, reverse)
-        # `str.__str__` turns an instance of a subclass into a plain str.
-        key_range = range_after(str.__str__(prefix), None if after is None else str.__str__(after), reverse)
-        if len(pairs) == limit:  # a full page depends only on the keys up to its last one
-            last = pairs[-1][0]
-            key_range = key_range._replace(first=last) if reverse else key_range._replace(behind=last + "\0")
-        # Record the range with a summary of its items, by which a later change can be detected.
-        page_summary = summary([item for _, item in pairs])
-        if key_range not in self.ranges:
-            self._ranges_under.add(_common_prefix(key_range), []).append(key_range)
-        if self.ranges.setdefault(key_range, page_summary) != page_summary:  # an earlier read saw it differently
-            self._abort()
-        self._range_work += FEW_KEYS + len(pairs)
+        last_of_full_page = pairs[-1][0] if len(pairs) == limit else None
+        key_range = _range_of_page(prefix, after, last_of_full_page, reverse)
+        self._record_range(key_range, [item for _, item in pairs])
         if is_first:  # the first read decides which state the transaction sees
             self.revision = revision
             self._readable = readable
@@ -289,6 +286,17 @@ class ReadSet:
         if not is_storable(key_range):  # a command can't contain this range
             self._depend_on_whole()
         return pairs
+
+    def _record_range(self, key_range: KeyRange, items: list[Item]) -> None:
+        """Record a range with a summary of its items, by which a later change can be detected. Raises `Changed` if an
+        earlier read saw other items there."""
+        items_summary = summary(items)
+        if key_range not in self.ranges:
+            self._ranges_under.add(_common_prefix(key_range), []).append(key_range)
+            self.ranges[key_range] = items_summary
+        elif self.ranges[key_range] != items_summary:
+            self._abort()
+        self._range_work += FEW_KEYS + len(items)
 
     def _confirm_range(self, key_range: KeyRange, revision: int | None) -> None:
         """Raise `Changed` unless the range that was just read fits the earlier reads. `revision` is the one at which it
@@ -334,60 +342,70 @@ class ReadSet:
             self._advance_with(lambda: None)
 
     def _advance_with(self, read: Callable[[], Result]) -> Result:
-        """Like `_advance`, but also call `read` at the moment of the comparison, and return its result.
-
-        An entry that is being applied can become visible at any moment. It may remove a key that was once found absent,
-        so the reads are then compared both before and after `read`.
-
-        Comparing many reads can take longer than the pauses of a busy writer, so the last attempt uses copies.
-        """
+        """Like `_advance`, but also call `read` at the moment of the comparison, and return its result. If a writer
+        changes the dict meanwhile, both are repeated."""
         machine = self._machine
-        is_quick = len(self._seen) <= FEW_KEYS and not self.ranges  # if not, compare only the keys written since
+        has_few_reads = len(self._seen) <= FEW_KEYS and not self.ranges
+        # Comparing many reads can take longer than the pauses of a busy writer, so that is tried only a few times.
+        attempts = itertools.count() if has_few_reads else range(TRIES)
         compared_up_to = self.revision
-        for _ in itertools.count() if is_quick else range(TRIES):  # repeat until no entry was applied meanwhile
+        for _ in attempts:
             settled = machine.settled  # the last revision whose changes are complete
             revision = machine.revision
             readable = machine.readable  # the map that readers see; a large change replaces it
-            changed = None  # the keys in conflict, or None if the earlier reads are still valid
-            if settled != revision:  # an entry is being applied
-                changed = self._compare(None if is_quick else self._written_after(compared_up_to))
+            is_applying = settled != revision
+            # An entry that is being applied can become visible at any moment. It may remove a key that was once found
+            # absent, so the reads are then compared before `read`, too.
+            changed = self._compare(compared_up_to, has_few_reads) if is_applying else None
             result = read()
             if changed is None:
-                changed = self._compare(None if is_quick else self._written_after(compared_up_to))
-            is_one_moment = machine.revision == revision and machine.readable is readable
-            # A conflict is final. Its absence counts only if the state stood still and, for reads of ranges, if no
-            # entry was half applied.
-            if changed is not None or (is_one_moment and (settled == revision or not self.ranges)):
-                break
+                changed = self._compare(compared_up_to, has_few_reads)
+            if changed is not None:
+                self._outdated = changed
+                return result
+            stood_still = machine.revision == revision and machine.readable is readable
+            may_be_torn = is_applying and bool(self.ranges)  # a range may show half of the entry
+            if stood_still and not may_be_torn:
+                if self._outdated is None:  # an outdated transaction stays at its revision
+                    self.revision = settled
+                    self._readable = readable
+                return result
             compared_up_to = settled
-        else:  # writers have disturbed every attempt
-            settled, (readable, copy_before, result, copy_after) = within_a_step(
-                machine, lambda: (machine.readable, machine.copy(), read(), machine.copy())
-            )
-            changed = self._compare_with(copy_before, settled)
-            if changed is None:
-                changed = self._compare_with(copy_after, settled)
-        if changed is not None:
-            self._outdated = changed
-        elif self._outdated is None:
+        return self._advance_with_copies(read)
+
+    def _advance_with_copies(self, read: Callable[[], Result]) -> Result:
+        """Like `_advance_with`, but compare the reads with copies of the dict from just before and after `read`, which
+        writers can't disturb."""
+        machine = self._machine
+        settled, (readable, copy_before, result, copy_after) = within_a_step(
+            machine, lambda: (machine.readable, machine.copy(), read(), machine.copy())
+        )
+        for copy in (copy_before, copy_after):
+            if (changed := self._compare_with(copy, settled)) is not None:
+                self._outdated = changed
+                return result
+        if self._outdated is None:
             self.revision = settled
             self._readable = readable
         return result
 
-    def _compare(self, written: Collection[Hashable] | None) -> list[Hashable] | None:
-        """Return what has changed since it was read, as for `changed`. `written` has all keys that may have changed, in
-        canonical form, or is None if they are not known."""
+    def _compare(self, compared_up_to: int, has_few_reads: bool) -> list[Hashable] | None:
+        """Return what has changed since it was read, as for `changed`. Of many reads, compare only those whose keys
+        were written after the revision `compared_up_to`, if these keys are known."""
+        written = None if has_few_reads else self._written_after(compared_up_to)
         if self._is_current():
             return None
         keys: Iterable[Hashable] = self._seen
         ranges: Iterable[KeyRange] = self.ranges
         if written is not None:
-            keys = [key for canonical in written if (key := self._by_canonical.get(canonical, canonical)) in self._seen]
+            as_read = (self._by_canonical.get(canonical, canonical) for canonical in written)
+            keys = [key for key in as_read if key in self._seen]
             ranges = self._ranges_with(written)
         changed = self._changed_keys(keys, self._machine.find)
-        if changed or self.whole or not all(self._keyspace.has_summary(each, self.ranges[each]) for each in ranges):
+        if changed or self.whole:  # a read of the whole dict is outdated by any change
             return changed
-        return None
+        are_ranges_unchanged = all(self._keyspace.has_summary(each, self.ranges[each]) for each in ranges)
+        return None if are_ranges_unchanged else []
 
     def _ranges_with(self, keys_to_find: Iterable[Hashable]) -> set[KeyRange]:
         """Return the ranges that contain any of these keys."""
@@ -454,6 +472,15 @@ class ReadSet:
 def _hidden_in(readable: object) -> Collection[Hashable]:
     """Return the expired keys that a `KeyMap.readable` hides, in canonical form."""
     return readable.hidden if type(readable) is Hiding else ()
+
+
+def _range_of_page(prefix: str, after: str | None, last: str | None, reverse: bool) -> KeyRange:
+    """Return the range that a page covers. `last` is its last key if it is full: it then covers no further keys."""
+    # `str.__str__` turns an instance of a subclass into a plain str.
+    key_range = range_after(str.__str__(prefix), None if after is None else str.__str__(after), reverse)
+    if last is None:
+        return key_range
+    return key_range._replace(first=last) if reverse else key_range._replace(behind=last + "\0")
 
 
 def _common_prefix(keys: KeyRange) -> str:

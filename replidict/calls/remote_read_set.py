@@ -119,7 +119,6 @@ class RemoteReadSet(ReadSet):
     @override
     def find(self, key: Hashable) -> Item | None:
         is_copied = self._copy.copies(key)
-        machine = self._machine
         if not is_copied and self._copies:  # a listing omits forbidden keys, so they would seem absent
             self._copy.check_access(Touch("key", key, writes=False))
         # Read locally if the key is copied and no read has needed the node yet, or if a fetched copy has the key.
@@ -129,6 +128,12 @@ class RemoteReadSet(ReadSet):
             return None
         if (seen := self._seen.get(key)) is not None:
             return None if isinstance(seen, bytes) else seen
+        return self._find_with_node(key, encoded, is_copied)
+
+    def _find_with_node(self, key: Hashable, encoded: bytes, is_copied: bool) -> Item | None:
+        """Read a key for the first time, and record it. Raises `Changed` if it doesn't fit the earlier reads, which
+        only the node can check from now on."""
+        machine = self._machine
         self._needs_node = True
         if is_copied:
             revision, item = within_a_step(machine, lambda: machine.find(key))

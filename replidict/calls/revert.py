@@ -91,6 +91,12 @@ class Deviation(NamedTuple):
     shrinks: bool = False
     """Whether the key gets a smaller value."""
 
+    def rank(self) -> int:
+        """The order of writing: deletes come first, and then values that shrink, to make room for the rest."""
+        if self.then is None:
+            return 0
+        return 1 if self.shrinks else 2
+
 
 class Reverting:
     """One call of `revert`. Run `compare` first, and then `write`."""
@@ -108,13 +114,26 @@ class Reverting:
         """Find the keys that differ."""
         self._keyspace.check_access(Touch("prefix", self._keyspace.prefix, writes=False))
         prefix = self._keyspace.prefix
-        after = None
         self.revision = (yield from asking(waiter, Find([]), seconds, linearizable=True)).revision
         unmatched = {  # the earlier keys that have not been found in the present dict yet
             key: item
             for key, item in self._past.items.items()
             if not prefix or (type(key) is str and key.startswith(prefix))
         }
+        yield from self._compare_present_keys(waiter, unmatched, seconds)
+        now = self._past_now()
+        for item in unmatched.values():
+            if self._can_come_back(item, now):
+                self.differences.append(Deviation(item.key, item, None))
+        self.differences.sort(key=Deviation.rank)
+        added = sum(each.now is None for each in self.differences)
+        deleted = sum(each.then is None for each in self.differences)
+        return Reverted(added, len(self.differences) - added - deleted, deleted)
+
+    def _compare_present_keys(self, waiter: Waiter, unmatched: dict[Hashable, Item], seconds: float) -> Steps[None]:
+        """Pass all present keys of the view to `_compare_rows`, a page at a time."""
+        prefix = self._keyspace.prefix
+        after = None
         while True:
             page = Pairs(pack_text(prefix), after, KEYS_AT_ONCE, values=False)
             rows = (yield from asking(waiter, page, seconds)).rows
@@ -122,19 +141,9 @@ class Reverting:
             if len(rows) < KEYS_AT_ONCE:
                 break
             after = pack_text(str(canonical_key(rows[-1].key)))
-        if not prefix:
+        if not prefix:  # the pages have only str keys
             rows = yield from _rows_of_other_keys(waiter, seconds)
             yield from self._compare_rows(waiter, rows, unmatched, seconds)
-        now = self._past_now()
-        differences = self.differences
-        differences += (
-            Deviation(item.key, item, None) for item in unmatched.values() if self._can_come_back(item, now)
-        )
-        # Deletes come first, and then values that shrink, to make room for the rest.
-        differences.sort(key=lambda each: 0 if each.then is None else 1 if each.shrinks else 2)
-        added = sum(each.now is None for each in differences)
-        deleted = sum(each.then is None for each in differences)
-        return Reverted(added, len(differences) - added - deleted, deleted)
 
     def _compare_rows(
         self, waiter: Waiter, rows: list[Row], unmatched: dict[Hashable, Item], seconds: float
@@ -169,18 +178,21 @@ class Reverting:
             past_item = unmatched.pop(canonical_key(row.key))
             if row.lease is not None:  # a key with a lease belongs to a running process, and is left alone
                 continue
-            past_deadline = self._past.coordination.leases.deadline(past_item.position)
-            has_other_wall_deadline = row.wall_ms != self._wall_deadline(waiter, past_item)
+            has_same_value = _same_value(past_item, row)
             # A key that had a lease then, or would have expired by now, isn't restored. If it differs, delete it.
             if not self._can_come_back(past_item, now):
-                if not _same_value(past_item, row):
+                if not has_same_value:
                     self.differences.append(Deviation(row.key, None, row.revision))
-            elif has_other_wall_deadline or not (
-                _same_value(past_item, row) and _same_deadline(past_deadline, row.deadline, clock_offset)
-            ):
-                self.differences.append(
-                    Deviation(past_item.key, past_item, row.revision, len(past_item.value) < len(row.value))
-                )
+            elif not has_same_value or not self._has_same_expiry(waiter, past_item, row, clock_offset):
+                shrinks = len(past_item.value) < len(row.value)
+                self.differences.append(Deviation(past_item.key, past_item, row.revision, shrinks))
+
+    def _has_same_expiry(self, waiter: Waiter, past_item: Item, row: Row, clock_offset: int) -> bool:
+        """Whether a key still has its earlier deadlines, on the wall clock and on the cluster's."""
+        if row.wall_ms != self._wall_deadline(waiter, past_item):
+            return False
+        past_deadline = self._past.coordination.leases.deadline(past_item.position)
+        return _same_deadline(past_deadline, row.deadline, clock_offset)
 
     def _wall_deadline(self, waiter: Waiter, item: Item) -> int:
         """Return the wall-clock deadline of an earlier key, or 0 if it had none or the cluster can't keep it."""
@@ -242,7 +254,10 @@ class Reverting:
             needed_bytes = quota.used_bytes + sum(self._size_then(each.then, weights) for each in group if each.then)
             # Subtract the values that will be replaced. They have to be fetched, so stop as soon as the result fits.
             replaced_keys = (each.key for each in group if each.now is not None)
-            while needed_bytes > quota.max_bytes and (keys := [*islice(replaced_keys, keys_per_query)]):
+            while needed_bytes > quota.max_bytes:
+                keys = list(islice(replaced_keys, keys_per_query))
+                if not keys:
+                    break
                 give_up_if_cancelled()
                 rows = (yield from asking(waiter, Find(keys), seconds)).rows
                 needed_bytes -= sum(self._size_now(row, weights) for row in rows)
@@ -294,12 +309,7 @@ class Reverting:
         """Write some differences with one command. If others have changed any of the keys since the comparison, write
         again unconditionally, but skip the keys that have a lease by now."""
         checks = [(each.key, each.now) for each in part]  # `now` is the revision that the comparison saw
-        # A key that ends in a number may be an entry of a stream or queue, which must exist before it is written.
-        past_series = self._past.coordination.queues.series
-        numbered_keys = canonical_keys([each.key for each in part if each.then and each.key[-DIGITS:].isdigit()])
-        for prefix in dict.fromkeys(key[:-DIGITS] for key in numbered_keys if type(key) is str):
-            if prefix in past_series:  # the stream or queue may have been destroyed since
-                yield from ensure_stream_or_queue(waiter, prefix, past_series[prefix].jobs, seconds)
+        yield from self._recreate_series(waiter, part, seconds)
         while part:
             writes = [write for each in part for write in self._writes(waiter, each)]
             changed = yield from waiter.write(Prepared(cmd.Transact(checks, writes), size), seconds)
@@ -310,6 +320,16 @@ class Reverting:
             leased_keys = {canonical_key(row.key) for row in rows if row.lease is not None}
             part = [each for each in part if canonical_key(each.key) not in leased_keys]
             checks = []
+
+    def _recreate_series(self, waiter: Waiter, part: list[Deviation], seconds: float) -> Steps[None]:
+        """Create the streams and queues whose entries are about to be written. They may have been destroyed since."""
+        past_series = self._past.coordination.queues.series
+        written_keys = [each.key for each in part if each.then]
+        numbered_keys = canonical_keys([key for key in written_keys if key[-DIGITS:].isdigit()])
+        prefixes = dict.fromkeys(key[:-DIGITS] for key in numbered_keys if type(key) is str)
+        for prefix in prefixes:
+            if prefix in past_series:
+                yield from ensure_stream_or_queue(waiter, prefix, past_series[prefix].jobs, seconds)
 
     def _writes(self, waiter: Waiter, difference: Deviation) -> Iterator[cmd.Write]:
         """Yield the writes that give a key its earlier value, ttl and job, or that delete it."""

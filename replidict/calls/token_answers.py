@@ -59,7 +59,8 @@ def check_query(access: Access, query: q.Query) -> None:
     for touch in TOUCHES[type(query)].touches(query):
         access.check(touch)
     for field in query.__struct_fields__:
-        if type(value := getattr(query, field)) is int and not 0 <= value < 2**63:
+        value = getattr(query, field)
+        if type(value) is int and not 0 <= value < 2**63:
             raise ValueError(f"the {field} of {type(query).__name__} is out of range: it must be from 0 to 2**63 - 1")
     if isinstance(query, q.Find) and query.expected is not None and len(query.expected.ranges) > RANGES_MAX:
         raise ValueError(f"with a token, a transaction may read at most {RANGES_MAX:,} prefixes or pages")
@@ -120,27 +121,48 @@ def _without_request(row: Row) -> Row:
 def _merged(access: Access, copy: DictCopy, query: q.Pairs | q.Count | q.Last) -> Answer:
     """Answer a query for a prefix with only the keys that the token may read. If those are under several prefixes, run
     the query for each, and combine the answers."""
-    if access.may_read(query_prefix := q.unpack_text(query.prefix or b"")):
+    query_prefix = q.unpack_text(query.prefix or b"")
+    if access.may_read(query_prefix):
         return answer_to(copy, query)
     prefixes = access.visible(query_prefix)
     if len(prefixes) == 1:
-        return answer_to(copy, replace(query, prefix=q.pack_text(prefixes[0])))
+        return _answer_under(copy, query, prefixes[0])
+    for _ in range(TRIES):
+        if (answer := _answer_if_unchanged(copy, query, prefixes)) is not None:
+            return answer
+    return _answer_from_snapshot(copy, query, prefixes)  # these keys keep changing
+
+
+def _answer_under(copy: DictCopy, query: q.Pairs | q.Count | q.Last, prefix: str) -> Answer:
+    return answer_to(copy, replace(query, prefix=q.pack_text(prefix)))
+
+
+def _answer_if_unchanged(copy: DictCopy, query: q.Pairs | q.Count | q.Last, prefixes: tuple[str, ...]) -> Answer | None:
+    """Combine the answers for these prefixes. Returns None unless they are all from one moment."""
+    view = copy.machine.frozen_view(hide=False, if_small=True)  # it records the changes from now on
+    if view is None:
+        return None
+    answers = [_answer_under(copy, query, prefix) for prefix in prefixes]
+    has_changed = any(type(key) is str and key.startswith(prefixes) for key in view.changed_keys())
+    if not view.is_of(copy.machine.items) or has_changed:
+        return None
+    rows = [row for answer in answers for row in answer.rows]
+    return _combined(query, view.revision, rows, sum(answer.count for answer in answers))
+
+
+def _answer_from_snapshot(copy: DictCopy, query: q.Pairs | q.Count | q.Last, prefixes: tuple[str, ...]) -> Answer:
+    """Answer a query for these prefixes from a copy of the whole dict."""
     machine = copy.machine
-    for _ in range(TRIES):  # the view records changes, which shows whether all answers are from one moment
-        if (view := machine.frozen_view(hide=False, if_small=True)) is None:
-            continue
-        answers = [answer_to(copy, replace(query, prefix=q.pack_text(prefix))) for prefix in prefixes]
-        has_changed = any(type(key) is str and key.startswith(prefixes) for key in view.changed_keys())
-        if view.is_of(machine.items) and not has_changed:
-            rows = [row for answer in answers for row in answer.rows]
-            return _combined(query, view.revision, rows, sum(answer.count for answer in answers))
-    # These keys keep changing, so answer from a copy of the whole dict.
     revision = machine.settled
     items = machine.copy()
-    after = q.unpack_text(query.after) if isinstance(query, q.Pairs) and query.after is not None else None
-    keys_in_range = range_after("", after, isinstance(query, q.Pairs) and query.reverse).among(items)
-    with_values = not isinstance(query, q.Pairs) or query.values
-    rows = [row_of(machine, items[key], with_values) for key in keys_in_range if key.startswith(prefixes)]
+    if isinstance(query, q.Pairs):
+        after = None if query.after is None else q.unpack_text(query.after)
+        key_range = range_after("", after, query.reverse)
+        with_values = query.values
+    else:
+        key_range = range_after("", None, False)
+        with_values = True
+    rows = [row_of(machine, items[key], with_values) for key in key_range.among(items) if key.startswith(prefixes)]
     return _combined(query, revision, rows, len(rows))
 
 

@@ -76,7 +76,8 @@ def update(
     read = None if read is None else _prefixes_of(read, "read", under)
     write = None if write is None else _prefixes_of(write, "write", under)
     ttl_ms = None if ttl is None or ttl is ... else milliseconds(ttl_of(ttl))
-    size = 128 + sum(map(len, (name, *(read or ()), *(write or ()))))
+    prefixes = [*(read or ()), *(write or ())]
+    size = 128 + len(name) + sum(map(len, prefixes))
     operation = cmd.UpdateToken(name, read, write, ttl is not ..., ttl_ms)
     if not (yield from waiter.write(Prepared(operation, size), seconds)):
         raise KeyError(name)
