@@ -726,8 +726,9 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
             while True:  # each round runs the function, commits its writes, and after a conflict waits to retry
                 with Body(core, writeback, answers, assignments=assignments) as body:
                     try:
-                        returned = function(body.transaction, *args)
-                        result = await returned if inspect.isawaitable(returned) else returned
+                        result = function(body.transaction, *args)
+                        if inspect.isawaitable(result):
+                            result = await result
                         body.state.finish_body()
                     except Exception:
                         reraise_signal()

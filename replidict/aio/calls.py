@@ -69,8 +69,9 @@ async def ended(
         seconds_left = None if deadline is None else deadline - clock()
         if seconds_left is not None and seconds_left <= 0:
             break
+        shield = nullcontext() if cancellation is None else _shielded()
         try:
-            with nullcontext() if cancellation is None else _shielded():
+            with shield:
                 await asyncio.wait([future], timeout=seconds_left)
         except CancelledError as error:
             cancellation = error

@@ -90,25 +90,30 @@ class Leadership(Unpicklable):
         pause = 0.0
         while True:
             waiter = self._driver.waiter()
-            try:
-                await waiter.run(waiter.until_loaded(inf))  # no timeout, as when waiting for the lock
-                held = await waiter.run(acquire(waiter, self._core, self._spec, seconds=None))
-            except ClosedError:
+            held = await self._acquire(waiter)
+            if held is None:
                 return
-            except ReplidictError as error:
-                if copy.failure is None:  # otherwise the whole dict has stopped
-                    self.error = error
-                    logger.exception(
-                        "run_as_leader(%r) has stopped, because the lock can't be requested", self._spec.name
-                    )
-                return
-            assert held is not None, "`acquire` has no timeout here"
             began = copy.clock()
             result = await self._lead(held, waiter)
             if result is WorkResult.FINISHED:
                 return
             pause = next_pause(pause, copy.clock() - began) if result is WorkResult.FAILED else 0.0
             await asyncio.sleep(pause * copy.consensus.rng.uniform(1, 2))
+
+    async def _acquire(self, waiter: TaskWaiter) -> Held | None:
+        """Wait for the lock, however long that takes. Returns None if it can't be requested."""
+        try:
+            await waiter.run(waiter.until_loaded(inf))
+            held = await waiter.run(acquire(waiter, self._core, self._spec, seconds=None))
+        except ClosedError:
+            return None
+        except ReplidictError as error:
+            if self._core.copy.failure is None:  # otherwise the whole dict has stopped
+                self.error = error
+                logger.exception("run_as_leader(%r) has stopped, because the lock can't be requested", self._spec.name)
+            return None
+        assert held is not None, "`acquire` has no timeout here"
+        return held
 
     async def _lead(self, held: Held, waiter: TaskWaiter) -> WorkResult:
         """Run the work in a task until it ends or the lock is lost, and then release the lock."""

@@ -127,7 +127,10 @@ class Worker(BaseWorker):
         assert isinstance(waiter, TaskWaiter) and task is not None
         running_in.set(self)
         try:
-            while not task.cancelling() and (job := await waiter.run(self._next(slot))) is not None:
+            while not task.cancelling():
+                job = await waiter.run(self._next(slot))
+                if job is None:
+                    return
                 # A handler may cancel its own task, or set context variables. That must not affect later jobs.
                 self._job_tasks[slot] = asyncio.create_task(self._run_job(slot, task, job), name=task.get_name())
                 with suppress(asyncio.CancelledError):  # if this task is cancelled too, the loop ends
@@ -143,7 +146,8 @@ class Worker(BaseWorker):
         try:
             async with job:
                 with self._handling(slot, job):
-                    self._after_handler(slot, await self._call(slot, parent, job), "await it in the handler")
+                    result = await self._call(slot, parent, job)
+                    self._after_handler(slot, result, "await it in the handler")
         except BaseException as error:
             if must_end(parent, error) or not self._only_ends_attempt(error):
                 raise
