@@ -154,16 +154,19 @@ class Clients:
         """Add an authenticated client. If there is no room, disconnect an idle client, or else refuse this one."""
         token_id = connection.session.token_id
         while not self._places.take(token_id, CLIENTS_MAX):
-            # If the node is not full, the token has used up its share, and only its own clients can make room.
-            is_full = self._places.is_within_share(token_id, CLIENTS_MAX)
-            idle = [each for each in self._clients.values() if each.idle and (is_full or each.token_id == token_id)]
+            # Either the node is full, or the token has used up its share. Then only its own clients can make room.
+            is_node_full = self._places.is_within_share(token_id, CLIENTS_MAX)
+            idle = [each for each in self._clients.values() if each.idle]
+            if is_node_full:
+                lack = f"{CLIENTS_MAX} clients, its maximum"
+            else:
+                lack = "no room for more clients with this token"
+                idle = [each for each in idle if each.token_id == token_id]
             if not idle:
-                lack = f"{CLIENTS_MAX} clients, its maximum" if is_full else "no room for more clients with this token"
                 self._disconnect_with_error(connection, f"this node has {lack}: try another node")
                 return
-            self._drop(
-                min(idle, key=lambda client: client.active_at).connection, "dropped", "a new client takes its place"
-            )
+            longest_idle = min(idle, key=lambda client: client.active_at)
+            self._drop(longest_idle.connection, "dropped", "a new client takes its place")
         self._last_number += 1
         token = None if token_id is None else TokenInUse(token_id, self._access_of(token_id) or _NOTHING)
         self._clients[self._last_number] = ClientState(connection, now, token)

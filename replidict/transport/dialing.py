@@ -206,7 +206,8 @@ class Dialing:
             host, port = split_address(peer.address)
             peer.targets = peer.targets or self._targets_of(peer, host, port, now)
             if peer.targets:
-                peer.calling = self._add_connection(dial(peer.targets.pop(0)), host, peer, now + self._timeout)
+                target = peer.targets.pop(0)
+                peer.calling = self._add_connection(dial(target), host, peer, now + self._timeout)
                 return True
             if now >= peer.looked_up_since + MISSED_AFTER:
                 self.failed(peer, now, "lookup", "its name is still being looked up")
@@ -227,9 +228,10 @@ class Dialing:
             peer.lookup = self._start_thread(partial(look_up, host, port), "replidict-lookup")
             peer.looked_up_since = now
         if not peer.lookup.done():
-            if not peer.remembered or now < peer.looked_up_since + LOOKUP_TIMEOUT:
-                return []
-            return self._fall_back(peer, now, f"DNS is slow to answer for {host!r}")
+            is_slow = now >= peer.looked_up_since + LOOKUP_TIMEOUT
+            if is_slow and peer.remembered:
+                return self._fall_back(peer, now, f"DNS is slow to answer for {host!r}")
+            return []
         lookup = peer.lookup
         peer.lookup = None
         try:
@@ -314,8 +316,11 @@ def refuses(host: str, port: int, timeout: float) -> bool:
     for _ in range(ROUNDS):
         outcomes: set[int | None] = set()
         for target in targets:
-            outcomes |= {_try_connecting(target, timeout)} - _UNUSABLE
-            if outcomes - {errno.ECONNREFUSED}:  # this address doesn't refuse, so the others don't matter
+            outcome = _try_connecting(target, timeout)
+            if outcome in _UNUSABLE:
+                continue
+            outcomes.add(outcome)
+            if outcome != errno.ECONNREFUSED:  # this address doesn't refuse, so the others don't matter
                 break
         if None in outcomes:  # no answer
             return False

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TYPE_CHECKING, Annotated, Literal, NoReturn
+from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple, NoReturn
 
 import msgspec
 
@@ -253,6 +253,36 @@ def _undecoded(body: bytearray) -> bytearray:
     return body
 
 
+def _new_hello(me: NodeIdentity, security: Security, max_frame_bytes: int) -> Hello:
+    return Hello(
+        magic=MAGIC,
+        version=VERSION,
+        mode=security.mode,
+        cluster_id=me.cluster_id,
+        node_id=me.node_id,
+        address=me.address,
+        nonce=secrets.token_bytes(NONCE_BYTES),
+        level=min(THIS.level, LEGACY_LEVEL_MAX),
+        version_name=THIS.version,
+        may_hold_lease=me.may_hold_lease,
+        process_id=me.process_id,
+        keeps_copy=me.keeps_copy,
+        last_index=me.last_index,
+        encrypts=True,
+        token_id="" if security.token is None else security.token.id,
+        max_frame_bytes=max_frame_bytes,
+        highest_level=THIS.level,
+        lineage=me.lineage,
+    )
+
+
+class _Sides(NamedTuple):
+    """What this side authenticates itself with, and what it expects from the peer."""
+
+    ours: Side
+    theirs: Side
+
+
 class WireSession:
     """The session of one connection: first the handshake, then messages.
 
@@ -319,30 +349,10 @@ class WireSession:
         self._decode: Callable[[bytearray], Received] = decode
         self._max_frame_bytes = max_frame_bytes
         self._reader = FrameReader(HANDSHAKE_MAX_BYTES)
-        hello = Hello(
-            magic=MAGIC,
-            version=VERSION,
-            mode=security.mode,
-            cluster_id=me.cluster_id,
-            node_id=me.node_id,
-            address=me.address,
-            nonce=secrets.token_bytes(NONCE_BYTES),
-            level=min(THIS.level, LEGACY_LEVEL_MAX),
-            version_name=THIS.version,
-            may_hold_lease=me.may_hold_lease,
-            process_id=me.process_id,
-            keeps_copy=me.keeps_copy,
-            last_index=me.last_index,
-            encrypts=True,
-            token_id="" if security.token is None else security.token.id,
-            max_frame_bytes=max_frame_bytes,
-            highest_level=THIS.level,
-            lineage=me.lineage,
-        )
-        self._hello: bytes = encode(hello)
+        self._hello: bytes = encode(_new_hello(me, security, max_frame_bytes))
         self._peers_hello = b""
         self._transcript = b""
-        self._sides: tuple[Side, Side] | None = None  # this side, and what is expected from the peer
+        self._sides: _Sides | None = None
         self.heard = False
         """Whether the peer has sent anything."""
         self.incomplete = False
@@ -364,7 +374,9 @@ class WireSession:
         Raises only `WireError`, either during the call or while the caller iterates over the result.
         """
         if self.state is not SessionState.OPEN:
-            return () if self.state is SessionState.FAILED or not data else self._receive_all(data, in_handshake=True)
+            if self.state is SessionState.FAILED or not data:
+                return ()
+            return self._receive_all(data, in_handshake=True)
         try:
             if (tls_pipe := self.tls) is not None:
                 data = tls_pipe.decrypt(data)
@@ -380,9 +392,12 @@ class WireSession:
     def _receive_all(self, data: bytes | memoryview, in_handshake: bool) -> Iterator[Received | Opened]:
         """The general case of `receive`, for bytes that are not exactly one message."""
         try:
-            for body in self._reader.cut(self._decrypt_handshake(data) if in_handshake else data):
+            if in_handshake:
+                data = self._decrypt_handshake(data)
+            for body in self._reader.cut(data):
                 if self.state is not SessionState.OPEN:
-                    if self._advance_handshake(body):
+                    is_complete = self._advance_handshake(body)
+                    if is_complete:
                         yield OPENED
                 elif (message := self._decode_message(body)) is not None:
                     yield message
@@ -393,25 +408,36 @@ class WireSession:
 
     def _decrypt_handshake(self, data: bytes | memoryview) -> bytes | memoryview:
         """Begin TLS if the peer does, and go on with the handshake once TLS is up. Returns the plain text."""
+        first_byte = data[0]
         if not self.heard:
-            self._check_first_byte(data[0])
-        elif self.state is SessionState.AWAIT_TLS and self.tls is None and data[0] and not self._reader.held:
-            # The initiator begins TLS. A first byte of 0 would begin its `Refused` instead.
-            assert self._certificate is not None
-            self._begin_tls(self._certificate.context)
+            self._check_first_byte(first_byte)
+        elif self.state is SessionState.AWAIT_TLS and self.tls is None:
+            # The acceptor waits for the initiator to begin TLS. A `Refused` may come instead, whose first byte is 0.
+            is_plain_frame = first_byte == 0 or self._reader.held > 0
+            if not is_plain_frame:
+                assert self._certificate is not None
+                self._begin_tls(self._certificate.context)
         if self.tls is None:
             return data
         data = self.tls.decrypt(data)
-        if self.tls.up and self.state is SessionState.CALLING:
+        if self.tls.up:
+            self._continue_in_tls(self.tls)
+        return data
+
+    def _continue_in_tls(self, tls: TlsPipe) -> None:
+        """Take the step of the handshake that has been waiting for TLS, if there is one."""
+        if self.state is SessionState.CALLING:  # in TLS mode, the hellos come next
             if not self._any_name:
                 self._check_name(self._called or "")
             self._send_hello()
-        elif self.tls.up and self.state is SessionState.AWAIT_TLS:
+        elif self.state is SessionState.AWAIT_TLS:  # with a secret or a token, the proofs come next
             if self._reader.held:  # these bytes would be taken for the beginning of the encrypted stream
                 raise WireError("protocol", "the peer sent plain text instead of beginning TLS")
-            own_certificate = self._certificate if self._called is None else None  # the proofs cover the acceptor's
-            self._begin_proofs(self.tls.peer_certificate() if own_certificate is None else own_certificate.der)
-        return data
+            # The proofs cover the acceptor's certificate.
+            if self._called is None and self._certificate is not None:
+                self._begin_proofs(self._certificate.der)
+            else:
+                self._begin_proofs(tls.peer_certificate())
 
     def _begin_tls(self, context: ssl.SSLContext | None) -> None:
         assert context is not None
@@ -492,17 +518,18 @@ class WireSession:
         elif body != PING:  # the acceptor is in the state `AWAIT_PING`
             self._decode_handshake(body)  # raises the peer's reason if this is a refusal
             raise WireError("protocol", "the peer did not send the ping that ends the handshake")
-
-        # The handshake is complete. Choose the size limit for the peer's messages.
-        if self.farewell is not None:  # a non-member may send only its list of members
-            self._reader.max_bytes = FIRST_INPUT_MAX_BYTES
-        elif self.token_id is not None or (self.is_client and not self.keeps_copy):
-            # Token holders, and clients that keep no copy, get the configured limit.
-            self._reader.max_bytes = self._max_frame_bytes
-        else:
-            self._reader.max_bytes = FRAME_MAX
+        self._reader.max_bytes = self._peers_max_frame_bytes()
         self.state = SessionState.OPEN
         return True
+
+    def _peers_max_frame_bytes(self) -> int:
+        """Return the size limit for the peer's frames after the handshake (rule 1)."""
+        if self.farewell is not None:  # a non-member may send only its list of members
+            return FIRST_INPUT_MAX_BYTES
+        has_requests = self.is_client and not self.keeps_copy
+        if has_requests or self.token_id is not None:
+            return self._max_frame_bytes
+        return FRAME_MAX
 
     def _on_hello(self, body: bytearray) -> None:
         """Check the peer's `Hello`, answer it if this side is the acceptor, and go on to TLS or to the proofs."""
@@ -529,21 +556,22 @@ class WireSession:
         if self._called is None:  # this side is the acceptor, so it waits for the initiator's proof
             self._transcript = transcript_of((self._peers_hello, self._hello, *certificate))
             return
-
-        # Compute `_sides`: this side's proof, and the one that the peer must send.
         transcript = transcript_of((self._hello, self._peers_hello, *certificate))
+        self._sides = self._sides_of_initiator(self.peer, transcript)
+        self._send_proof()
+
+    def _sides_of_initiator(self, peer: Hello, transcript: bytes) -> _Sides:
         security = self._security
         if (token := security.token) is not None:
-            self._sides = Side(token.proof(transcript)), Side(nodes_proof(token.verifier, transcript))
-        elif security.mode == "secret":
-            # An older release uses the secret exactly as it was saved in its file. That gives the second key.
-            as_saved = self.peer.release.level < TYPED_LEVEL
-            # A client has no keys yet, because it learns the cluster id only from the node's `Hello`.
-            key = self._keys[1 if as_saved else 0] if self._keys else security.stretch(self.peer.cluster_id, as_saved)
-            self._sides = sides_of(key, transcript)
-        else:
-            self._sides = Side(), Side()  # in plain mode and TLS mode, the proofs are empty
-        self._send_proof()
+            return _Sides(Side(token.proof(transcript)), Side(nodes_proof(token.verifier, transcript)))
+        if security.mode != "secret":
+            return _Sides(Side(), Side())  # in plain mode and TLS mode, the proofs are empty
+        # An older release uses the secret exactly as it was saved in its file. That gives the second key.
+        as_saved = peer.release.level < TYPED_LEVEL
+        key_number = 1 if as_saved else 0
+        # A client has no keys yet, because it learns the cluster id only from the node's `Hello`.
+        key = self._keys[key_number] if self._keys else security.stretch(peer.cluster_id, as_saved)
+        return _Sides(*sides_of(key, transcript))
 
     def _send_hello(self) -> None:
         self.output.append(frame(self._hello))
@@ -551,7 +579,7 @@ class WireSession:
 
     def _send_proof(self) -> None:
         assert self._sides is not None
-        self.output.append(frame(encode(Proof(self._sides[0].proof))))
+        self.output.append(frame(encode(Proof(self._sides.ours.proof))))
 
     def _read_hello(self, body: bytearray) -> Hello:
         try:
@@ -591,7 +619,7 @@ class WireSession:
         time its `Hello` is accepted."""
         if self._sides is None or self.is_client:
             return False
-        return hmac.compare_digest(refusal.mac, self._sides[1].refusal_mac)
+        return hmac.compare_digest(refusal.mac, self._sides.theirs.refusal_mac)
 
     def _check_hello(self, hello: Hello) -> None:
         """Check the peer's `Hello`, before the peer has authenticated: its release, its security mode, its cluster and
@@ -605,38 +633,53 @@ class WireSession:
                          "upgrade it")  # fmt: skip
         self._check_mode(hello, peer_name)
         caller = me if is_initiator else hello
-        called_cluster_id = hello.cluster_id if is_initiator else me.cluster_id
-        self.is_client = not caller.address  # whether the side that has dialed is a client, not a node
-        if not self.is_client and not me.cluster_id:
-            self._refuse("early", f"{me.address} is not a member of any cluster yet")
-        if not self.is_client and hello.cluster_id in me.old_clusters:
-            self._refuse("cluster", f"{peer_name} belongs to another cluster: the old one, from which {me.address} was "
-                         "recovered. To bring that node back, empty its directory")  # fmt: skip
-        accepts_any_cluster = self.is_client and not caller.cluster_id
-        if caller.cluster_id != called_cluster_id and not accepts_any_cluster:
-            self._refuse("cluster", f"{peer_name} belongs to another cluster than {me.address or 'this client'}: check "
-                         "that both have the same addresses in address= and peers=, spelled the same way. To enter a "
-                         "running cluster, use join=")  # fmt: skip
+        self.is_client = not caller.address
+        self._check_cluster(hello, peer_name)
         if hello.address == me.address:
             self._refuse("address", f"two nodes go by the address {peer_name}: give each its own address=")
         if self.is_client:
-            if not is_initiator and hello.node_id:
-                self._refuse("address", "a node needs an address, and a client has no node id")
-            if self._any_name:
-                self._check_name(hello.address)
+            self._check_client_connection(hello)
             self.keeps_copy = caller.keeps_copy
             if self.keeps_copy:
                 self._decode = _undecoded
             else:
                 self._decode = decode_answer if is_initiator else decode_request
-        elif not is_initiator:  # another node has dialed this one
+        elif is_initiator:
+            self._check_called_node(hello, peer_name)
+        else:
             self._check_name(hello.address)
-        elif hello.address != self._called:  # this node has dialed, and must have reached the node that it meant
+        self.peer = hello
+
+    def _check_cluster(self, hello: Hello, peer_name: str) -> None:
+        """Refuse a peer of another cluster. Only a client may leave out the cluster id."""
+        me = self._me
+        if self.is_client:
+            client = hello if self._called is None else me
+            if not client.cluster_id:
+                return
+        elif not me.cluster_id:
+            self._refuse("early", f"{me.address} is not a member of any cluster yet")
+        elif hello.cluster_id in me.old_clusters:
+            self._refuse("cluster", f"{peer_name} belongs to another cluster: the old one, from which {me.address} was "
+                         "recovered. To bring that node back, empty its directory")  # fmt: skip
+        if hello.cluster_id != me.cluster_id:
+            self._refuse("cluster", f"{peer_name} belongs to another cluster than {me.address or 'this client'}: check "
+                         "that both have the same addresses in address= and peers=, spelled the same way. To enter a "
+                         "running cluster, use join=")  # fmt: skip
+
+    def _check_client_connection(self, hello: Hello) -> None:
+        if self._called is None and hello.node_id:
+            self._refuse("address", "a node needs an address, and a client has no node id")
+        if self._any_name:
+            self._check_name(hello.address)
+
+    def _check_called_node(self, hello: Hello, peer_name: str) -> None:
+        """Refuse the peer unless it is the member that this node meant to call."""
+        if hello.address != self._called:
             self._refuse("address", f"the node at {self._called} calls itself {peer_name}: spell addresses the same on "
                          "every node, and check DNS")  # fmt: skip
-        elif self._is_another(hello):  # refuse before the proof, or that member would take this call for a clone's
+        if self._is_another(hello):  # refuse before the proof, or that member would take this call for a clone's
             self._refuse("moved", f"another member has the address {peer_name} now")
-        self.peer = hello
 
     def _check_mode(self, hello: Hello, peer_name: str) -> None:
         """Refuse a peer that protects the connection in another way than this side."""
@@ -669,44 +712,56 @@ class WireSession:
                          f"names={self._security.names}")  # fmt: skip
 
     def _check_proof(self, proof: Hello | Proof) -> None:
-        """Check the peer's proof of the token or secret. If the peer is a node, also check that it may connect.
-        `_refuse` raises an error. A node that is merely not a member is let in, only to be sent the list of members
-        (`farewell`)."""
+        """Refuse the peer unless it has proved that it knows the token or the secret, and may connect."""
         if not isinstance(proof, Proof) or self.peer is None:
             raise WireError("protocol", "the peer sent something other than its proof")
         if self._verifier:  # the peer is a client with a token
-            if not is_holders_proof(proof.mac, self._verifier, self._transcript):
-                self._refuse("token", "the token is wrong, or something between the two sides intercepts TLS")
-            self._sides = Side(nodes_proof(self._verifier, self._transcript)), Side()
-            self.token_id = self.peer.token_id
+            self._check_holders_proof(proof, self.peer)
             return
+        self._check_expected_proof(proof, self.peer)
+        if not self.is_client:
+            self.proven = True
+            self._admit_node(self.peer)
 
-        # Each candidate is a pair: this side's proof, and the one that the peer must send. The initiator has one
-        # candidate, and the acceptor one for each key that it accepts.
+    def _check_holders_proof(self, proof: Proof, peer: Hello) -> None:
+        if not is_holders_proof(proof.mac, self._verifier, self._transcript):
+            self._refuse("token", "the token is wrong, or something between the two sides intercepts TLS")
+        self._sides = _Sides(ours=Side(nodes_proof(self._verifier, self._transcript)), theirs=Side())
+        self.token_id = peer.token_id
+
+    def _check_expected_proof(self, proof: Proof, peer: Hello) -> None:
+        """Compare the proof with those that this side expects. The initiator has computed its only one already. The
+        acceptor has one for each of its keys, and will answer with the key that matches."""
         candidates = self._sides_of_acceptor() if self._sides is None else [self._sides]
-        self._sides = next((sides for sides in candidates if hmac.compare_digest(proof.mac, sides[1].proof)), None)
+        self._sides = next((sides for sides in candidates if hmac.compare_digest(proof.mac, sides.theirs.proof)), None)
         if self._sides is None:
-            node, peer = (printable(address) or "a client" for address in (self._me.address, self.peer.address))
+            own_name = printable(self._me.address) or "a client"
+            peer_name = printable(peer.address) or "a client"
             if self._security.token is not None:
-                self._refuse("secret", f"{peer} can't prove that it belongs to the cluster of this token")
-            self._refuse("secret", f"{node} and {peer} were given different secrets: give both the same secret=")
+                self._refuse("secret", f"{peer_name} can't prove that it belongs to the cluster of this token")
+            self._refuse(
+                "secret", f"{own_name} and {peer_name} were given different secrets: give both the same secret="
+            )
         self.old_secret = self._sides not in candidates[:2]  # the current secret has two keys
-        if self.is_client:
-            return
-        self.proven = True
-        if (refusal := self._admit(self.peer)) is not None:
-            code, text = refusal
-            if code == "member":
-                self.farewell = self._bid_farewell()
-                self.unwelcome = text
-            if self.farewell is None:
-                self._refuse(code, text)
 
-    def _sides_of_acceptor(self) -> list[tuple[Side, Side]]:
-        """Return this side and the initiator's, for each secret that this side accepts."""
+    def _sides_of_acceptor(self) -> list[_Sides]:
+        """Return the sides for each key that this side accepts."""
         if self._security.mode != "secret":
-            return [(Side(), Side())]
-        return [sides_of(key, self._transcript)[::-1] for key in self._keys]
+            return [_Sides(Side(), Side())]
+        pairs = (sides_of(key, self._transcript) for key in self._keys)
+        return [_Sides(ours=acceptor, theirs=initiator) for initiator, acceptor in pairs]
+
+    def _admit_node(self, peer: Hello) -> None:
+        """Refuse an authenticated node if `admit` does. But one that is merely not a member is let in if there is a
+        `farewell` to send it (rule 7)."""
+        if (refusal := self._admit(peer)) is None:
+            return
+        code, text = refusal
+        if code == "member":
+            self.farewell = self._bid_farewell()
+            self.unwelcome = text
+        if self.farewell is None:
+            self._refuse(code, text)
 
     def _decode_message(self, body: bytearray) -> Received | None:
         """Return the message in a body, or None if it is a ping."""
@@ -727,7 +782,7 @@ class WireSession:
         text = printable(text)
         refusal = Refused(code, text)
         if code == "duplicate" and self._sides is not None:
-            refusal = DuplicateRefused(code, text, self._sides[0].refusal_mac)
+            refusal = DuplicateRefused(code, text, self._sides.ours.refusal_mac)
         return self._end_with(refusal)
 
     def token_refusal(self, text: str, identity: str) -> WireError:

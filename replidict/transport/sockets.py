@@ -227,12 +227,7 @@ class Acceptor:
                 sock, remote = listener.accept()
             except OSError as error:
                 if error.errno in OUT_OF_DESCRIPTORS:
-                    # Stop polling for a while: the connection stays in the listen backlog, so every poll would report
-                    # it again.
-                    for watched in self._sockets:
-                        self._poller.unsubscribe(watched)
-                    self._resume_at = self._clock() + ACCEPT_PAUSE
-                    self._log_throttle.log("accept", self._clock(), f"can't accept connections: {error.strerror}")
+                    self._pause(error)
                 return
             try:
                 sock.setblocking(False)
@@ -241,6 +236,13 @@ class Acceptor:
                 sock.close()
                 continue
             self._on_call(closed_in_child(sock), remote[0])
+
+    def _pause(self, error: OSError) -> None:
+        """Stop polling for a while: the connection stays in the listen backlog, so every poll would report it again."""
+        for fd in self._sockets:
+            self._poller.unsubscribe(fd)
+        self._resume_at = self._clock() + ACCEPT_PAUSE
+        self._log_throttle.log("accept", self._clock(), f"can't accept connections: {error.strerror}")
 
 
 def listening(address: str, listen: str | None = None) -> list[socket.socket]:
@@ -254,32 +256,39 @@ def listening(address: str, listen: str | None = None) -> list[socket.socket]:
     except ReplidictError as error:
         advice = "give an IP address" if listen else listen_advice
         raise ReplidictError(f"{problem}: {error}: check the name, or {advice}") from error
+    sockets, last_error = _listeners_at(targets)
+    if sockets:
+        return sockets
+    code = None if last_error is None else last_error.errno
+    if code == errno.EADDRINUSE:
+        advice = "another process listens there, perhaps this very node: stop it, or choose another port"
+    elif code == errno.EADDRNOTAVAIL:
+        advice = "this machine has no such address: " + ("choose one that it has" if listen else listen_advice)
+    elif code == errno.EACCES:
+        advice = "this user may not use that port: choose a port above 1023"
+    else:
+        advice = "choose another address"
+    raise ReplidictError(f"{problem}: {reason(last_error)}: {advice}") from last_error
+
+
+def _listeners_at(targets: list[Target]) -> tuple[list[socket.socket], OSError | None]:
+    """Listen at those of the addresses that this machine has. Returns the sockets, and the last error if there was one.
+
+    A name may also resolve to others, such as ::1 if IPv6 is off. But after any other error, no socket is returned. For
+    example, if an address is in use, another node may be listening there.
+    """
     sockets: list[socket.socket] = []
-    last_error: OSError | None = None
+    last_error = None
     for family, target in targets:
         try:
             sockets.append(listener_at(family, target))
         except OSError as error:
-            # The name may also resolve to addresses that this machine doesn't have, such as ::1 if IPv6 is off. Skip
-            # those: one address that works is enough. After any other error, give up. For example, if an address is in
-            # use, another node may be listening there.
             last_error = error
             if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
-                break
-    else:
-        if sockets:
-            return sockets
-    for sock in sockets:
-        sock.close()
-    advice_by_code = {
-        errno.EADDRINUSE: "another process listens there, perhaps this very node: stop it, or choose another port",
-        errno.EADDRNOTAVAIL: "this machine has no such address: "
-        + ("choose one that it has" if listen else listen_advice),
-        errno.EACCES: "this user may not use that port: choose a port above 1023",
-    }
-    code = 0 if last_error is None else last_error.errno or 0
-    advice = advice_by_code.get(code, "choose another address")
-    raise ReplidictError(f"{problem}: {reason(last_error)}: {advice}") from last_error
+                for sock in sockets:
+                    sock.close()
+                return [], error
+    return sockets, last_error
 
 
 def _warn_if_only_here(address: str, listening: list[str]) -> None:
@@ -532,18 +541,22 @@ class Traffic:
         except WireError as error:
             self.send_output(connection)
             self.fail(connection, error.code, error.text, error.by_peer)
-        else:
-            if connection.session.output or connection.session.state is not SessionState.OPEN:
-                sent_before = connection.sent_bytes
-                tls = connection.session.tls
-                self.send_output(connection)
-                # Answering a caller's TLS handshake is costly, so it counts towards the limit for this tick.
-                is_accepting_tls = connection.called is None and tls is not None and not tls.up
-                if is_accepting_tls and connection.sent_bytes > sent_before:
-                    self.handshakes_left -= 1
-            # Tell the owner about the data, unless it consisted of complete messages from a member.
-            if connection.node is None or connection.session.incomplete:
-                self._on_data(connection)
+            return
+        if connection.session.output or connection.session.state is not SessionState.OPEN:
+            self._answer_handshake(connection)
+        # Tell the owner about the data, unless it consisted of complete messages from a member.
+        if connection.node is None or connection.session.incomplete:
+            self._on_data(connection)
+
+    def _answer_handshake(self, connection: SocketConnection) -> None:
+        """Send the session's output. Answering a caller's TLS handshake is costly, so that counts towards the limit for
+        this tick (rule 4)."""
+        sent_before = connection.sent_bytes
+        tls = connection.session.tls
+        self.send_output(connection)
+        is_accepting_tls = connection.called is None and tls is not None and not tls.up
+        if is_accepting_tls and connection.sent_bytes > sent_before:
+            self.handshakes_left -= 1
 
     def _flush(self, connection: SocketConnection) -> None:
         wanted_write = connection.wants_write

@@ -413,12 +413,12 @@ class TcpTransport(Transport):
     def _on_data(self, connection: SocketConnection) -> None:
         """Called after a peer has sent an incomplete message, or a client or an unauthenticated peer has sent data."""
         session = connection.session
-        if connection.node is not None:
+        if connection.node is not None:  # a member
             if not connection.dead:
                 self._engine.on_partial_message(connection.node.id)
         elif connection.client is not None:
             self.clients.check_room(connection.client)
-        elif session.token_id is not None:
+        elif session.token_id is not None:  # a connected process with a token
             if session.incomplete:
                 self.token_gate.check_room(connection, session.token_id)
         elif session.names_token:  # its `Hello` names a token, which has yet to be looked up
@@ -426,7 +426,7 @@ class TcpTransport(Transport):
                 self.token_gate.check(connection, connection.heard_at)
                 self.due = min(self.due, connection.heard_at + CHECK_INTERVAL)
         elif session.state is SessionState.AWAIT_PING and session.peer is not None and session.unwelcome is None:
-            self._note_incoming(connection, session.peer)
+            self._note_incoming(connection, session.peer)  # this side has accepted the caller's proof
         elif not self._traffic.handshakes_left:  # the next tick allows more handshakes
             self.due = -inf
 
@@ -537,13 +537,8 @@ class TcpTransport(Transport):
         self.due = -inf  # make `tick` run soon, because it closes the connection
         self._forget(connection)
         self.token_gate.forget(connection)
-
-        # Tell the engine if the peer has refused this node for its node id, or as a duplicate of a running node.
-        hello = connection.session.peer
-        if code == "identity" and by_peer and connection.session.proven and hello is not None:
-            self._engine.on_identity_conflict(hello.address, hello.lineage)
-        if code == "duplicate" and by_peer and hello is not None:
-            self._engine.on_duplicate(hello.address, text)
+        if by_peer:
+            self._report_refusal(connection.session, code, text)
 
         # The connection may be a member's established one (`live`), an attempt to dial one (`calling`), or neither.
         peer = next((each for each in self._peers.values() if connection in (each.live, each.calling)), None)
@@ -552,18 +547,31 @@ class TcpTransport(Transport):
             return
         now = self._clock()
         if peer.live is connection:
-            was_brief = peer.lost(now, text)
-            if code in ("protocol", "tls"):
-                self._log_throttle.log(peer.address, now, f"dropped {peer.address}: {text}")
-            else:
-                level = logging.INFO if code == "dropped" or (code == "closed" and was_brief) else logging.WARNING
-                self._dialing.log(peer, now, level, text)
-            self._next_check_at = min(self._next_check_at, peer.due)
+            self._on_peer_lost(peer, now, code, text)
         if peer.calling is connection:
             peer.calling = None
             if code != "replaced":
                 self._dialing.failed(peer, now, code, f"it refuses this node: {text}" if by_peer else text)
                 self._next_check_at = min(self._next_check_at, peer.due)
+
+    def _report_refusal(self, session: WireSession, code: str, text: str) -> None:
+        """Tell the engine if the peer has refused this node for its node id, or as a duplicate of a running node."""
+        if (hello := session.peer) is None:
+            return
+        if code == "identity" and session.proven:
+            self._engine.on_identity_conflict(hello.address, hello.lineage)
+        elif code == "duplicate":
+            self._engine.on_duplicate(hello.address, text)
+
+    def _on_peer_lost(self, peer: Pair, now: float, code: str, text: str) -> None:
+        """Log why a member's established connection has ended, and schedule the next attempt to connect."""
+        was_brief = peer.lost(now, text)
+        if code in ("protocol", "tls"):
+            self._log_throttle.log(peer.address, now, f"dropped {peer.address}: {text}")
+        else:
+            is_harmless = code == "dropped" or (code == "closed" and was_brief)
+            self._dialing.log(peer, now, logging.INFO if is_harmless else logging.WARNING, text)
+        self._next_check_at = min(self._next_check_at, peer.due)
 
     def _log_refusal(self, connection: SocketConnection, code: str, text: str) -> None:
         """Log why a connection was refused. Does nothing if it was only lost, closed or no longer needed, or if the
@@ -593,19 +601,7 @@ class TcpTransport(Transport):
         needs_pings = connection.node is not None
         if connection.client is not None:
             needs_pings = self.clients.needs_pings(connection.client)
-            due, code, why = self.clients.deadline(connection.client, now)
-        elif connection.node is not None:
-            due = connection.heard_at + self._timeouts.silence
-            code = "silent"
-            why = f"nothing heard for {self._timeouts.silence:.3g} s"
-        elif connection.on_message is not None:  # a connected process
-            due = connection.heard_at + PROCESS_SILENCE
-            code = "dropped"
-            why = "it has stopped sending pings"
-        else:
-            due = connection.deadline
-            code = "dropped" if connection.parting else "timeout"
-            why = "no answer" if connection.connecting else "the handshake took too long"
+        due, code, why = self._deadline(connection, now)
         if now >= due:
             self._traffic.fail(connection, code, why)
             return
@@ -614,6 +610,19 @@ class TcpTransport(Transport):
                 self._traffic.queue(connection, frame(PING))
             due = min(due, connection.sent_at + PING_INTERVAL)
         self._next_check_at = min(self._next_check_at, due)
+
+    def _deadline(self, connection: SocketConnection, now: float) -> tuple[float, str, str]:
+        """Return when to close a connection if nothing changes, and the reason's code and text."""
+        if connection.client is not None:
+            return self.clients.deadline(connection.client, now)
+        if connection.node is not None:
+            silence = self._timeouts.silence
+            return connection.heard_at + silence, "silent", f"nothing heard for {silence:.3g} s"
+        if connection.on_message is not None:  # a connected process
+            return connection.heard_at + PROCESS_SILENCE, "dropped", "it has stopped sending pings"
+        code = "dropped" if connection.parting else "timeout"
+        why = "no answer" if connection.connecting else "the handshake took too long"
+        return connection.deadline, code, why
 
     # -- accepting --------------------------------------------------------------------------------------------------
 

@@ -94,24 +94,28 @@ class TokenGate:
         if (verifier := self._listener.verifier_of(token_id)) is None:
             if self._listener.fresh_as_of() >= hello_at:  # this node is not merely lagging behind
                 self._end(connection, session.token_refusal(UNKNOWN, self._listener.cluster_identity()))
-                return
-            why = "this node doesn't know the token, but it is behind its cluster or has no leader: try again"
-        elif session.keeps_copy and not self._shares.is_within_share(token_id, self._listener.most_processes()):
+            else:
+                why = "this node doesn't know the token, but it is behind its cluster or has no leader: try again"
+                self._keep_waiting(connection, hello_at, now, why)
+            return
+        if session.keeps_copy and not self._shares.is_within_share(token_id, self._listener.most_processes()):
             count = len(self._processes.get(token_id, ()))
             why = f"this node has no room for more than {count} processes with this token: close some, or add a member"
             self._refuse(connection, "share", why)
             return
-        else:
-            try:
-                certificate = self._certificate or self._new_certificate()
-            except SecurityError as error:
-                self._refuse(connection, "refused", str(error))
-                return
-            if certificate is not None:
-                session.answer_token(verifier, certificate)
-                self._traffic.send_output(connection)
-                return
-            why = "this node is still making its certificate: try again"
+        try:
+            certificate = self._certificate or self._new_certificate()
+        except SecurityError as error:
+            self._refuse(connection, "refused", str(error))
+            return
+        if certificate is None:
+            self._keep_waiting(connection, hello_at, now, "this node is still making its certificate: try again")
+            return
+        session.answer_token(verifier, certificate)
+        self._traffic.send_output(connection)
+
+    def _keep_waiting(self, connection: SocketConnection, hello_at: float, now: float, why: str) -> None:
+        """Add a connection to `waiting`. If it has waited for too long already, refuse it with the reason `why`."""
         if now >= hello_at + self._timeout:
             self._refuse(connection, "behind", why)
         else:
