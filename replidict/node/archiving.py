@@ -109,7 +109,7 @@ class Archiving(HelperThread):
 
     def _new_worker(self) -> None:
         self._uploader = self._new_uploader()
-        self._doubts_seen = 0  # `Uploader.doubts` counts how often the archive may have lost something
+        self._losses_seen = 0  # the last value of `Uploader.suspected_losses`
         self._jobs: SimpleQueue[Call[None] | None] = SimpleQueue()
         self._worker = OwnThread(partial(_work, self._jobs), f"{OWN_THREADS}upload")
         self._job: Call[None] | None = None
@@ -204,8 +204,8 @@ class Archiving(HelperThread):
             self._pending.append(_Pending(applied, behind_since))
         # The uploader counts how often the archive could not be listed, or lacked a file. After each such event,
         # nothing is known to be archived, so an upload is needed even if the dict is idle.
-        if (suspected_losses := self._uploader.doubts) != self._doubts_seen:
-            self._doubts_seen = suspected_losses
+        if (suspected_losses := self._uploader.suspected_losses) != self._losses_seen:
+            self._losses_seen = suspected_losses
             self._archived_index = 0
             if not self._pending:
                 self._pending.append(_Pending(applied, now))
@@ -293,7 +293,7 @@ class Archiving(HelperThread):
         self._jobs.put(None)
         self._new_worker()
         self._worker.start()
-        self._uploader.doubts += 1
+        self._uploader.suspected_losses += 1
         self._abandon_after *= 2
         self._note_problem("a request got no answer")
 

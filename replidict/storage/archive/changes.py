@@ -87,6 +87,16 @@ class KeyHistory:
             self._replay = None
         replay = Replay(source, base, self._codec, progress)
         self._replay = replay
+        differences = self._differences(old_versions, old_revision, replay)
+        for version in sorted(differences, key=lambda each: each.revision):
+            self._report(version)
+        return replay
+
+    def _differences(
+        self, old_versions: dict[Hashable, tuple[bytes, int]], old_revision: int | None, replay: Replay
+    ) -> list[StoredVersion]:
+        """Return the changes that lead from an earlier state to that of `replay`. `old_versions` has the encoded key
+        and the revision of each wanted key in the earlier state, by canonical key. Its items are used up."""
         differences: list[StoredVersion] = []
         for key, item in replay.items.items():
             if not self._wanted(key):
@@ -97,12 +107,9 @@ class KeyHistory:
                 revision = replay.revision if was_restored else item.revision
                 differences.append(StoredVersion(item.key, revision, None, "set", item.value, old_revision))
         # The keys that are left in `old_versions` are not in the snapshot.
-        differences += (
-            StoredVersion(key, replay.revision, None, "delete", None, old_revision) for key, _ in old_versions.values()
-        )
-        for version in sorted(differences, key=lambda each: each.revision):
-            self._report(version)
-        return replay
+        for encoded_key, _ in old_versions.values():
+            differences.append(StoredVersion(encoded_key, replay.revision, None, "delete", None, old_revision))
+        return differences
 
     def _report_entry(self, replay: Replay) -> None:
         """Report the changes that the last entry has made. If a transaction writes a key twice, the last one counts."""

@@ -173,13 +173,15 @@ def read_segment(
         content = memoryview(place.read(file.name))
     except OSError as error:
         raise StorageError(f"{where}: can't be read: {error}") from error
-    kind_and_body = content[len(MAGIC) + 4 :]
     if content[: len(MAGIC)] != MAGIC:
         raise StorageError(f"{where}: damaged, or written by a newer release: it lacks the header of a log segment")
     if not is_intact(content):
         raise StorageError(f"{where}: damaged: its checksum is wrong")
+    after_checksum = content[len(MAGIC) + 4 :]
+    is_compressed = after_checksum[:1] == _COMPRESSED
+    body = after_checksum[1:]
     stream = zlib.decompressobj()
-    entries = _decode(stream.decompress(kind_and_body[1:]) if kind_and_body[:1] == _COMPRESSED else kind_and_body[1:])
+    entries = _decode(stream.decompress(body) if is_compressed else body)
     if check_owner is not None:
         owner_ids = stream.unused_data.decode().split(" ")[:2]  # they follow the compressed entries
         check_owner(Owner(*owner_ids), where)

@@ -77,16 +77,23 @@ def _read_lines() -> Iterator[HostLine]:
     """Yield the lines of all `FILES` that exist, except comments and empty lines."""
     for name in FILES:
         file = Path(os.path.expanduser(os.path.expandvars(name)))
-        data = b""
-        with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError):
-            data = file.read_bytes() if file.is_absolute() else b""
-        text = data.replace(b"\0", b"").decode("utf-8-sig", "ignore")  # also reads the UTF-16 that PowerShell writes
-        for number, line in enumerate(text.split("\n"), 1):
+        if not file.is_absolute():
+            continue
+        for number, line in enumerate(_text_of(file).split("\n"), 1):
             fields = line.split()
-            if fields and not fields[0].startswith("#"):
-                marker = fields.pop(0) if fields[0].startswith("@") else ""
-                hosts, key_type, key, *_ = [*fields, "", "", ""]
-                yield HostLine(file, number, marker, hosts, key_type, key)
+            if not fields or fields[0].startswith("#"):
+                continue
+            marker = fields.pop(0) if fields[0].startswith("@") else ""
+            hosts, key_type, key, *_ = [*fields, "", "", ""]  # a damaged line may lack fields
+            yield HostLine(file, number, marker, hosts, key_type, key)
+
+
+def _text_of(file: Path) -> str:
+    try:
+        data = file.read_bytes()
+    except (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError):
+        return ""
+    return data.replace(b"\0", b"").decode("utf-8-sig", "ignore")  # also reads the UTF-16 that PowerShell writes
 
 
 def _normalized(host: str) -> str:
@@ -174,17 +181,22 @@ def _authority_of(key: paramiko.PKey, host: str) -> str | None:
         certificate.verify_cert_signature()
     except (ValueError, InvalidSignature, UnsupportedAlgorithm):
         return None
-    principals = [each.decode(errors="replace") for each in certificate.valid_principals]
-    is_valid = (
-        certificate.type is serialization.SSHCertificateType.HOST
-        and certificate.valid_after <= time.time() < certificate.valid_before
-        and (not principals or any(_matches(host, each) for each in principals))
-        and not certificate.critical_options
-    )
+    is_valid = _is_valid_for(certificate, host)
     signer = certificate.signature_key().public_bytes(
         serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
     )
     return signer.split()[1].decode() if is_valid else None
+
+
+def _is_valid_for(certificate: serialization.SSHCertificate, host: str) -> bool:
+    principals = [each.decode(errors="replace") for each in certificate.valid_principals]
+    names_host = not principals or any(_matches(host, each) for each in principals)  # none stands for any host
+    return (
+        certificate.type is serialization.SSHCertificateType.HOST
+        and certificate.valid_after <= time.time() < certificate.valid_before
+        and names_host
+        and not certificate.critical_options
+    )
 
 
 def _remember(name: str, key: paramiko.PKey) -> None:

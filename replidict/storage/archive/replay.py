@@ -19,6 +19,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import chain
 from typing import NoReturn, TypeAlias, TypeVar
 
 from typing_extensions import override
@@ -201,15 +202,17 @@ class Replay(StateMachine):
 
     def _move_to_file(self, changes: Changes) -> None:
         """Move the new values out of memory, if the state is large."""
-        if self.item_bytes > value_file.MEMORY_BYTES:
-            keys = {canonical_key(row.key) for row in changes.rows if len(row.value or b"") >= value_file.SMALLEST}
-            for key in keys:
-                if (item := self.items.get(key)) is not None:
-                    if self.quotas:  # a quota's eviction order would otherwise keep the old item in memory
-                        self.quotas.before_change(key, item)
-                    self.items[key] = self._values.make_item(item.stored_key, item.value, item.revision, item.position)
-            if self.quotas:
-                self.quotas.settle(self.items)
+        if self.item_bytes <= value_file.MEMORY_BYTES:
+            return
+        keys = {canonical_key(row.key) for row in changes.rows if len(row.value or b"") >= value_file.SMALLEST}
+        for key in keys:
+            if (item := self.items.get(key)) is None:  # it was removed again
+                continue
+            if self.quotas:  # a quota's eviction order would otherwise keep the old item in memory
+                self.quotas.before_change(key, item)
+            self.items[key] = self._values.make_item(item.stored_key, item.value, item.revision, item.position)
+        if self.quotas:
+            self.quotas.settle(self.items)
 
     def _segments(self, last: int) -> Iterator[list[Entry]]:
         try:
@@ -222,14 +225,9 @@ class Replay(StateMachine):
             ) from error.__cause__
 
     def _apply_entry(self, entry: Entry) -> None:
-        """Apply one log entry. Also track what describes the resulting state: the latest time stamp, the wall time at
-        which the cluster's clock began (`epoch`), and where the feature level last rose (`rose_at`)."""
+        """Apply one log entry. Also track when the last revision was written, and where the feature level last rose."""
         if (stamp := stamp_of(entry.command)) is not None:
-            self.stamp = stamp
-            # Ignore stamps from a wrong clock: keys could seem to have expired, and a revert would leave them out.
-            if stamp.time >= self._latest_trusted_time - TOLERANCE and not is_impossible(stamp.time, self._now):
-                self._latest_trusted_time = max(self._latest_trusted_time, stamp.time)
-                self.epoch = stamp.time - stamp.cluster_ms / 1000
+            self._note_stamp(stamp)
         old_revision = self._revision
         old_level = self.level
         try:
@@ -246,6 +244,15 @@ class Replay(StateMachine):
             elif self.level > old_level >= OLDEST.level and self.rose_at is None:
                 self.rose_at = entry.index
         self.term = entry.term
+
+    def _note_stamp(self, stamp: Stamp) -> None:
+        """Remember the stamp, and derive `epoch` from it unless its clock was wrong. With a wrong `epoch`, keys could
+        seem to have expired, and a revert would leave them out."""
+        self.stamp = stamp
+        is_in_order = stamp.time >= self._latest_trusted_time - TOLERANCE
+        if is_in_order and not is_impossible(stamp.time, self._now):
+            self._latest_trusted_time = max(self._latest_trusted_time, stamp.time)
+            self.epoch = stamp.time - stamp.cluster_ms / 1000
 
 
 def describe_state(revision: int, cluster_id: str, when: str) -> str:
@@ -376,7 +383,9 @@ def _ambiguity(source: Contents, ends: list[int], when: dt.datetime, codec: Code
             revisions.add(_revision_at(source, base, index, codec))
     if not revisions or (is_complete and len(revisions) == 1):
         return None
-    choices = [f"revision {each}" for each in sorted(revisions)] + ([] if is_complete else ["one that it lacks"])
+    choices = [f"revision {each}" for each in sorted(revisions)]
+    if not is_complete:
+        choices.append("one that it lacks")
     return HistoryLost(
         f"{when.isoformat(' ', 'seconds')} is ambiguous in {source.name}, because a clock is or was wrong. It may mean "
         f"{' or '.join(choices)}. Compare them with `replidict history`, and give a revision instead of the time",
@@ -403,12 +412,9 @@ def _state_at_index(
 ) -> Replay:
     """Replay the archive up to `index`, and return the state there. Raises `HistoryLost` if the archive lacks it, or if
     `index` is None. `when` is the time for which the index was found, or None for the latest state."""
-    what = "its latest state" if when is None else f"the state at {when.isoformat(' ', 'seconds')}"
     base = None if index is None else _base_for(source, index)
     if index is None or base is None:
-        if when is not None and source.segments and not any(file.time for file in source.segments):
-            what += ", or can't find it: below feature level 5, writes have no time, so give a revision"
-        raise history_lost(source, codec, what)
+        raise history_lost(source, codec, _missing_state(source, when))
     replay = Replay(source, base, codec, progress)
     replay.run(index)
     # Damage may have cut the log short, and the last readable state must not pass for the requested one.
@@ -418,31 +424,64 @@ def _state_at_index(
     return replay if when is None else replay.before_rise()
 
 
+def _missing_state(source: Contents, when: dt.datetime | None) -> str:
+    """Return what follows "the archive doesn't have", for a time or for the latest state."""
+    if when is None:
+        return "its latest state"
+    what = f"the state at {when.isoformat(' ', 'seconds')}"
+    if source.segments and not any(file.time for file in source.segments):
+        what += ", or can't find it: below feature level 5, writes have no time, so give a revision"
+    return what
+
+
 def _index_at(source: Contents, seconds: float) -> int | None:
     """Return the index of the last entry that was certainly written by the Unix time `seconds`, or None if the archive
     doesn't show which state the dict had then."""
-    index = source.last_index
-    is_known = seconds >= time.time()  # whether the state at `index` is known to have existed by then
+    is_present_or_future = seconds >= time.time()
+    stamps = _stamps_up_to(source, seconds)
+    if not stamps:  # no write is known to be later
+        index = source.last_index
+    elif stamps[-1].stamp.until > seconds:  # the writes of the last stamp may be too late, so stop before them
+        index = stamps[-1].entry - 1
+    else:  # they were in time, and the log ends or has a gap before the next stamp
+        index = source.reach(stamps[-1].entry)
+
+    # The state at `index` must be known to have existed by then. An archive may begin later, or have a gap there.
+    is_shown_by_stamps = any(stamp.time <= seconds or _follows_write_by(stamp, seconds) for _, _, stamp in stamps)
+    if is_present_or_future or is_shown_by_stamps or _was_reached_by(source, index, seconds):
+        return index
+    return None
+
+
+def _stamps_up_to(source: Contents, seconds: float) -> list[Stamped]:
+    """Return the stamps from the first segment that ends after a time, up to the first one whose writes may be later.
+
+    Only the first write of each second has a stamp, which also dates the other writes of that second. So the writes of
+    the second that contains the time may be later, unless the next stamp shows that the last of them was in time.
+    """
     first_late_segment = next((file for file in source.segments if file.time > seconds), None)
-    if first_late_segment is not None:
-        # Only the first write of each second has a time stamp, which also dates the other writes of that second.
-        # Advance from stamp to stamp. If `seconds` falls within a stamp's second, stop before its writes, unless the
-        # next stamp shows that the last of them was in time.
-        may_be_too_late = False  # whether the writes after `index` may be later than `seconds`
-        for stamped_index, stamp in _stamps(source, first_late_segment.first - 1):
-            previous_is_in_time = 0 < stamp.previous <= seconds  # the time of the write before it, or 0 if unknown
-            if may_be_too_late and not previous_is_in_time:
-                break
-            is_known = is_known or previous_is_in_time or stamp.time <= seconds
-            may_be_too_late = stamp.until > seconds
-            index = stamped_index - 1 if may_be_too_late else source.reach(stamped_index)
-            if max(stamp.time, stamp.unadjusted) > seconds:  # `unadjusted` is set if the clock was just set back
-                break
-    return index if is_known or _was_reached_by(source, index, seconds) else None
+    if first_late_segment is None:
+        return []
+    stamps: list[Stamped] = []
+    for stamped in _stamps(source, first_late_segment.first - 1):
+        stamp = stamped.stamp
+        earlier_writes_may_be_late = bool(stamps) and stamps[-1].stamp.until > seconds
+        if earlier_writes_may_be_late and not _follows_write_by(stamp, seconds):
+            break
+        stamps.append(stamped)
+        if max(stamp.time, stamp.unadjusted) > seconds:  # `unadjusted` is set if the clock was just set back
+            break
+    return stamps
+
+
+def _follows_write_by(stamp: Stamp, seconds: float) -> bool:
+    """Whether the write just before this stamp is known to have been made by the Unix time `seconds`."""
+    return 0 < stamp.previous <= seconds
 
 
 def _was_reached_by(source: Contents, index: int, seconds: float) -> bool:
     """Whether the times of the archive's files show that the state at `index` already existed at a time."""
+    # The log has no gap from `span_start` to `index`. It is enough if a segment in that range was complete by then.
     span_start = next((first for first, last in source.spans if first <= index + 1 and index <= last), index + 1)
     if any(span_start <= file.first <= index and 0 < file.time <= seconds for file in source.segments):
         return True
@@ -450,27 +489,36 @@ def _was_reached_by(source: Contents, index: int, seconds: float) -> bool:
     base = max((file.index for file in source.snapshots if 0 < file.time <= seconds - 1), default=None)
     if base is None or not span_start - 1 <= base <= index:
         return False
-    return not any(cmd.changes_state(each.command) for part in source.entries(base, index) for each in part)
+    entries_since = chain.from_iterable(source.entries(base, index))
+    return not any(cmd.changes_state(entry.command) for entry in entries_since)
 
 
-def _stamps(source: Contents, after: int) -> Iterator[tuple[int, Stamp]]:
+def _stamps(source: Contents, after: int) -> Iterator[Stamped]:
+    """Yield the stamps after an index, up to the next gap."""
     for entries in source.entries(after, source.reach(after)):
-        yield from ((entry.index, stamp) for entry in entries if (stamp := stamp_of(entry.command)))
+        yield from _stamps_in(entries)
+
+
+def _stamps_in(entries: list[Entry]) -> Iterator[Stamped]:
+    for entry in entries:
+        if (stamp := stamp_of(entry.command)) is not None:
+            yield Stamped(entry.index, entry.term, stamp)
 
 
 def _stamps_around(source: Contents, seconds: float) -> list[Stamped]:
-    """Return the stamps that show what a time means. Damaged segments are skipped, so that earlier states can still
-    be restored."""
+    """Return the stamps shortly before and after the Unix time `seconds`, and any others that may show a wrong clock
+    (see `segments_around`)."""
     last_read = 0
     stamps: list[Stamped] = []
     for file in segments_around(source.segments, seconds, time.time()):
         try:
-            entries = source.read(file)[max(last_read + 1 - file.first, 0) :]
+            entries = source.read(file)
         except StorageError as error:
             if has_vanished(error):
-                raise
-            continue
-        stamps += (Stamped(each.index, each.term, stamp) for each in entries if (stamp := stamp_of(each.command)))
+                raise  # `reading` lists the archive again
+            continue  # skip a damaged segment, so that earlier states can still be restored
+        overlap = max(last_read + 1 - file.first, 0)  # how many of its entries the previous segment had, too
+        stamps += _stamps_in(entries[overlap:])
         last_read = file.last
     return stamps
 
@@ -510,7 +558,7 @@ def _period(source: Contents, base: SnapshotFile, last: int) -> str:
     first = base.time
     if base is BEGINNING:
         with suppress(StorageError):
-            first = next(_stamps(source, 0))[1].until
+            first = next(_stamps(source, 0)).stamp.until
     return f" (from {local_time(first or times[0])} to {local_time(max(times))})"
 
 

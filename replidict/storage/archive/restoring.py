@@ -43,20 +43,26 @@ def restore(
         if parts_of(Folder(path)) or any(listing(os.listdir(path))):
             raise StorageError(f"{path} is an archive, so no node can be created in it. Give an empty directory")
     if when is None and (backup := backup_at(location)):
-        revision = snapshot.restore(backup, path, address, progress)
-        origin = snapshot.describe(backup).origin
-        assert origin is not None
-        saved = f"as saved at {local_time(dt.datetime.fromisoformat(origin.taken_at).timestamp())}"
-        return Restored(str(backup), describe_state(revision, origin.cluster_id, saved))
+        return _restore_backup(backup, path, address, progress)
     snapshot.refuse_a_node(path)
-    state = reading(location, partial(best_state, when=when, codec=codec, progress=share_of(progress, 0, 0.5)))
+    read_state = partial(best_state, when=when, codec=codec, progress=share_of(progress, 0, 0.5))
+    state = reading(location, read_state)
     state.refuse_if_ambiguous()
     is_meant_as_latest = state.is_at_end and not isinstance(when, int)
     if is_meant_as_latest and state.source.lost_database:
         state.refuse_as_latest(f"{state.source.lost_database} is missing")
-    snapshot.create_node(path, address, partial(_write, state, share_of(progress, 0.5, 1)), state.highest_revision)
+    write_rows = partial(_write, state, share_of(progress, 0.5, 1))
+    snapshot.create_node(path, address, write_rows, state.highest_revision)
     state.discard()
     return Restored(state.source.name, state.describe())
+
+
+def _restore_backup(backup: Path, path: Path, address: str, progress: Progress) -> Restored:
+    revision = snapshot.restore(backup, path, address, progress)
+    origin = snapshot.describe(backup).origin
+    assert origin is not None
+    taken_at = dt.datetime.fromisoformat(origin.taken_at).timestamp()
+    return Restored(str(backup), describe_state(revision, origin.cluster_id, f"as saved at {local_time(taken_at)}"))
 
 
 def _write(state: Replay, progress: Progress, db: sqlite3.Connection) -> schema.Applied:

@@ -71,13 +71,17 @@ def _open_place(place: ArchivePlace) -> Contents:
                 return _of_backup(path)
             if (path / JOINING).is_file() and not (path / FILE_NAME).exists():
                 raise _without_data(path)
-            if (path / FILE_NAME).exists() or (path / HISTORY).is_dir() or automatic_snapshots(path):
+            if _has_files_of_node(path):
                 return _NodeContents(path)
             if not path.exists():
                 raise StorageError(f"{path}: there is no such archive, directory of a node, or backup")
         return _of_latest_part(place)
     except OSError as error:
         raise StorageError(f"{place}: can't be read: {error}") from error
+
+
+def _has_files_of_node(path: Path) -> bool:
+    return (path / FILE_NAME).exists() or (path / HISTORY).is_dir() or bool(automatic_snapshots(path))
 
 
 def _without_data(path: Path) -> StorageError:
@@ -135,28 +139,34 @@ def _of_folder(place: ArchivePlace) -> Contents:
     files_by_folder: dict[str, list[str]] = {}
     for name in place.names():
         folder, _, file = name.rpartition("/")
-        if file == FILE_NAME or any(listing([file])):
+        if file == FILE_NAME or any(listing([file])):  # a node's database, a snapshot or a segment
             files_by_folder.setdefault(folder, []).append(file)
-    if not files_by_folder or "" in files_by_folder:
-        return Contents(place, listing(files_by_folder.get("", [])))
-    # The archive is the parent of a part, or the node's directory above its history.
-    archives = {
-        path.rpartition("/")[0] if part_named(path) else path.partition(f"/{HISTORY}/")[0] for path in files_by_folder
-    }
+    own_files = files_by_folder.get("", [])
+    if own_files or not files_by_folder:
+        return Contents(place, listing(own_files))
+    # All files are in subfolders, so the archive is further down.
+    archives = {_archive_of(folder) for folder in files_by_folder}
     if len(archives) > 1:
         listed = ", ".join(str(place.sub(path)) for path in sorted(archives))
         raise StorageError(f"{place} has several archives or nodes in it. Give one of them: {listed}")
     return _open_place(place.sub(archives.pop()))
 
 
+def _archive_of(folder: str) -> str:
+    """Return the archive that a folder belongs to: the parent of a part, or the node's directory above its history."""
+    if part_named(folder):
+        return folder.rpartition("/")[0]
+    return folder.partition(f"/{HISTORY}/")[0]
+
+
 def _of_backup(path: Path) -> Contents:
     backup = snapshot.describe(path)
-    taken_at = (
-        path.stat().st_mtime if backup.origin is None else dt.datetime.fromisoformat(backup.origin.taken_at).timestamp()
-    )
-    source = Contents(
-        Folder(path.parent), Files([SnapshotFile(path.name, backup.index, backup.revision, int(taken_at))], [])
-    )
+    if backup.origin is None:
+        taken_at = path.stat().st_mtime
+    else:
+        taken_at = dt.datetime.fromisoformat(backup.origin.taken_at).timestamp()
+    file = SnapshotFile(path.name, backup.index, backup.revision, int(taken_at))
+    source = Contents(Folder(path.parent), Files([file], []))
     source.name = str(path)
     source.owner = Owner()
     return source
@@ -204,7 +214,7 @@ class Contents:
 
     def reach(self, index: int) -> int:
         """Return the last index to which the log leads from this one, without a gap."""
-        return next((last for first, last in self.spans if first <= index + 1 <= last), index)
+        return _reach(self.spans, index)
 
     def entries(self, after: int, last: int) -> Iterator[list[Entry]]:
         """Yield the entries up to `last`, which must not be beyond `reach(after)`, one segment at a time."""
@@ -258,6 +268,18 @@ def _spans(segments: list[SegmentFile]) -> list[tuple[int, int]]:
     return spans
 
 
+def _reach(spans: list[tuple[int, int]], index: int) -> int:
+    return next((last for first, last in spans if first <= index + 1 <= last), index)
+
+
+def _can_replay(files: Files, index: int) -> bool:
+    """Whether a replay can get to this index: from the empty dict, or from a snapshot, without a gap in the log."""
+    snapshots, segments = files
+    gapless_after = next((first - 1 for first, last in _spans(segments) if first - 1 <= index <= last), index)
+    has_whole_log = gapless_after == 0 and bool(segments)
+    return has_whole_log or any(each.index >= gapless_after for each in snapshots)
+
+
 class _NodeContents(Contents):
     """A node's directory, whether or not the node is running. The newest committed entries of its Raft log count as a
     segment. If no snapshot can be replayed up to them, the state table counts as a snapshot.
@@ -286,28 +308,36 @@ class _NodeContents(Contents):
                 files = self._read(db)
                 owner = _owner_of(db)
         except (KeyError, TypeError, DamagedStorageError, schema.Damage, *FAILURES) as error:
-            text = error.finding if isinstance(error, DamagedStorageError) else f"{file}: can't be read: {error}"
-            # An error that doesn't mean damage may be temporary, so it must not cost the newest writes.
-            if not is_unreadable(error):
-                raise StorageError(
-                    f"{text}. Try again. To use the history without its newest changes, copy the directory, and delete "
-                    "this file from the copy"
-                ) from error
-            if self.damage is not None and isinstance(error, DamagedStorageError):
-                text = self.damage.text  # it is more exact
-            self.damage = Finding(text, may_lack_writes=True)
-            files = self._history_alone()
+            files = self._fall_back_on_history(error)
             owner = Owner()
-            if not any(files):
-                raise StorageError(
-                    f"{text}. The file is damaged, and the directory has no history. Use another member, the cluster's "
-                    "archive or a backup"
-                ) from error
         except MemoryError as error:
             raise out_of_memory(file) from error
         super().__init__(Folder(path), files)
         self.owner = owner
         self._warn()
+
+    def _fall_back_on_history(self, error: Exception) -> Files:
+        """Record this error of the database in `self.damage`, and return the files that can be used without it. Raises
+        `StorageError` if there are none, or if the error doesn't mean damage."""
+        if isinstance(error, DamagedStorageError):
+            text = error.finding
+        else:
+            text = f"{self._path / FILE_NAME}: can't be read: {error}"
+        if not is_unreadable(error):  # it may be temporary, so it must not cost the newest writes
+            raise StorageError(
+                f"{text}. Try again. To use the history without its newest changes, copy the directory, and delete "
+                "this file from the copy"
+            ) from error
+        if self.damage is not None and isinstance(error, DamagedStorageError):
+            text = self.damage.text  # it is more exact
+        self.damage = Finding(text, may_lack_writes=True)
+        files = self._history_alone()
+        if not any(files):
+            raise StorageError(
+                f"{text}. The file is damaged, and the directory has no history. Use another member, the cluster's "
+                "archive or a backup"
+            ) from error
+        return files
 
     def _warn(self) -> None:
         """Log why a node would not start from this directory as it is."""
@@ -355,66 +385,61 @@ class _NodeContents(Contents):
         check_format(schema.format_of(db), self._path / FILE_NAME)
         metadata = schema.read_metadata(schema.metadata_rows(db))
         own_node_ids = node_ids(metadata["identity"], metadata.get("recovered"))
+
+        # The node may be running, so the order matters. Read the marks first, so that the log has the entries that they
+        # name. List the history last, so that its segments have the entries that the log has dropped.
         commit_mark = CommitMark.read(self._path / HISTORY / own_node_ids[-1] / COMMITTED)
         high_water = high_water_mark.read_mark(self._path) if self.damage is None else None
-
-        # Find the commit index. The node may be running, so the order matters: `commit_mark` and `high_water` were read
-        # first, so that the log has the entries that they name.
+        marked_as_applied = 0 if high_water is None else high_water.applied
         db.execute("BEGIN")
         metadata = schema.read_metadata(schema.metadata_rows(db))
         log_start = metadata["log_start"].index
         applied = metadata["applied"]
-        try:
-            committed = self._committed(db, metadata, commit_mark, 0 if high_water is None else high_water.applied)
-        except sqlite3.Error as error:
-            if not is_unreadable(error):
-                raise
-            self.damage = Finding(f"{self._path / FILE_NAME}: a page of its log can't be read", may_lack_writes=True)
-            committed = applied.index
-            if _is_only_member(metadata):
-                committed += len(_intact_entries(db, applied.index, LAST_ENTRY))
+        committed = self._committed_despite_damage(db, metadata, commit_mark, marked_as_applied)
         may_lack_writes = self.damage is not None and self.damage.may_lack_writes
         if not may_lack_writes:
             self._check_received(metadata, committed)
             self._warn_of_undecided(db, committed)
-
-        # List the history's files, except those that begin after `history_limit`. This comes after reading the log, so
-        # that the segments have the entries that the log has dropped.
-        if not self._with_history:
-            history_limit = -inf
-        elif may_lack_writes:
-            history_limit = inf  # the history may have what the log has lost
-        else:
-            (history_limit,) = db.execute("SELECT coalesce(max(idx), ?) FROM log", (log_start,)).fetchone()
+        history_limit = self._history_limit(db, log_start, may_lack_writes=may_lack_writes)
         segments = [each for each in self._segments(own_node_ids[-1]) if each.first <= history_limit]
         snapshots = [each for each in snapshots_of(self._path, own_node_ids) if each.index <= history_limit]
 
-        # Read the entries that only the Raft log has, up to the first damaged one.
-        tail_after = next((last for first, last in _spans(segments) if first <= log_start + 1 <= last), log_start)
-        self._tail = _intact_entries(db, tail_after, committed)
-        if tail_after + len(self._tail) < applied.index:
-            # An applied entry is damaged. Continue from the state table, which includes it.
-            self._note_damaged(tail_after + len(self._tail) + 1, may_lack_writes=False)
-            log_start = applied.index
-            tail_after = log_start
-            self._tail = _intact_entries(db, tail_after, committed)
-        if tail_after + len(self._tail) < committed:
-            committed = tail_after + len(self._tail)
-            self._note_damaged(committed + 1, may_lack_writes=True)
-        if self._tail:
-            segments = [*segments, SegmentFile(FILE_NAME, tail_after + 1, committed, latest_time(self._tail))]
+        # Add the database itself: as the last segment and, if necessary, as a snapshot.
+        intact_after = self._read_tail(db, segments, log_start, applied.index, committed)
+        if tail := self._tail:
+            segments.append(SegmentFile(FILE_NAME, tail[0].index, tail[-1].index, latest_time(tail)))
             segments.sort(key=lambda each: each[1:])
-
-        # A replay can start from the empty dict, or from a snapshot that the log continues without a gap.
-        gapless_after = next(
-            (first - 1 for first, last in _spans(segments) if first - 1 <= log_start <= last), log_start
-        )
-        has_whole_log = gapless_after == 0 and bool(segments)
-        has_usable_snapshot = any(each.index >= gapless_after for each in snapshots)
-        if not (has_whole_log or has_usable_snapshot):
+        if not _can_replay(Files(snapshots, segments), intact_after):
             self._table = _load_table(db, applied)
             snapshots.append(SnapshotFile(FILE_NAME, applied.index, applied.revision, self._last_written()))
         return Files(sorted(snapshots, key=lambda each: each[1:]), segments)
+
+    def _history_limit(self, db: sqlite3.Connection, log_start: int, *, may_lack_writes: bool) -> float:
+        """Return the highest index at which a file of the history may begin. Later files are ignored."""
+        if not self._with_history:
+            return -inf
+        if may_lack_writes:
+            return inf  # the history may have what the log has lost
+        (last_index,) = db.execute("SELECT coalesce(max(idx), ?) FROM log", (log_start,)).fetchone()
+        return int(last_index)
+
+    def _read_tail(
+        self, db: sqlite3.Connection, segments: list[SegmentFile], log_start: int, applied: int, committed: int
+    ) -> int:
+        """Set `_tail` to the committed entries that only the Raft log has, up to the first damaged one. Returns the
+        index after which the log can be replayed: `log_start`, or `applied` if an applied entry is damaged."""
+        intact_after = log_start
+        segments_end = _reach(_spans(segments), log_start)
+        self._tail = _intact_entries(db, segments_end, committed)
+        last_intact = segments_end + len(self._tail)
+        if last_intact < applied:  # the state table includes the damaged entry, so continue from there
+            self._note_damaged(last_intact + 1, may_lack_writes=False)
+            intact_after = applied
+            self._tail = _intact_entries(db, applied, committed)
+            last_intact = applied + len(self._tail)
+        if last_intact < committed:
+            self._note_damaged(last_intact + 1, may_lack_writes=True)
+        return intact_after
 
     def _check_received(self, metadata: dict[str, Any], committed: int) -> None:
         """Raise `StorageError` if the node has nothing from its cluster yet, and note if it has only a part."""
@@ -439,6 +464,21 @@ class _NodeContents(Contents):
         if self.damage is None or may_lack_writes:
             self.damage = Finding(f"{self._path / FILE_NAME}: log entry {index} can't be read", may_lack_writes)
 
+    def _committed_despite_damage(
+        self, db: sqlite3.Connection, metadata: dict[str, Any], commit_mark: tuple[int, int], applied: int
+    ) -> int:
+        """Like `_committed`. But if a page of the log can't be read, record that, and return what is still certain."""
+        try:
+            return self._committed(db, metadata, commit_mark, applied)
+        except sqlite3.Error as error:
+            if not is_unreadable(error):
+                raise
+            self.damage = Finding(f"{self._path / FILE_NAME}: a page of its log can't be read", may_lack_writes=True)
+            committed: int = metadata["applied"].index
+            if _is_only_member(metadata):
+                committed += len(_intact_entries(db, committed, LAST_ENTRY))
+            return committed
+
     def _committed(
         self, db: sqlite3.Connection, metadata: dict[str, Any], commit_mark: tuple[int, int], applied: int
     ) -> int:
@@ -448,14 +488,8 @@ class _NodeContents(Contents):
         last entry that the node began to apply, and `applied` is the applied index in the high-water mark.
         """
         last, committed = db.execute("SELECT coalesce(max(idx), 0), coalesce(max(committed), 0) FROM log").fetchone()
-        if _is_only_member(metadata):
-            # The second byte of a command is its type.
-            find_later_configuration = "SELECT 1 FROM log WHERE idx > ? AND substr(command, 2, 1) IN (?, ?)"
-            if (
-                db.execute(find_later_configuration, (metadata["members"].index, *cmd.CONFIGURATIONS)).fetchone()
-                is None
-            ):
-                committed = last  # the only member commits whatever it has stored
+        if _is_only_member(metadata) and not _has_configuration_after(db, metadata["members"].index):
+            committed = last  # the only member commits whatever it has stored
         # `commit_mark` is never synced and may be damaged, so it counts only if the log has that entry.
         if db.execute("SELECT 1 FROM log WHERE idx = ? AND term = ?", commit_mark).fetchone():
             committed = max(committed, commit_mark[0])
@@ -503,6 +537,11 @@ def _is_write(entry: Entry) -> bool:
 def _is_only_member(metadata: dict[str, Any]) -> bool:
     members: schema.Members = metadata["members"]
     return members.is_only_voter(metadata["identity"]) and not members.learners
+
+
+def _has_configuration_after(db: sqlite3.Connection, index: int) -> bool:
+    query = "SELECT 1 FROM log WHERE idx > ? AND substr(command, 2, 1) IN (?, ?)"  # a command's second byte is its type
+    return db.execute(query, (index, *cmd.CONFIGURATIONS)).fetchone() is not None
 
 
 @contextmanager

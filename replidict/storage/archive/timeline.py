@@ -18,7 +18,6 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import takewhile
 from math import floor, inf
 from typing import NamedTuple
 
@@ -55,8 +54,12 @@ def segments_around(segments: list[SegmentFile], seconds: float, now: float) -> 
             stamped.append(file)
 
     # Begin with the latest segment before that time. Of several with the same time, take the last.
-    earlier = list(takewhile(lambda file: file.time <= seconds, stamped))
-    first = max(reversed(range(len(earlier))), key=lambda at: earlier[at].time, default=0)
+    first = 0
+    for at, file in enumerate(stamped):
+        if file.time > seconds:
+            break
+        if file.time >= stamped[first].time:
+            first = at
 
     # End `LOOK_AHEAD` segments after the last one that may be from before that time, or that shows a wrong clock.
     last = first
@@ -122,12 +125,11 @@ def _if_ahead(marks: list[Stamped], plausible: list[int]) -> set[int]:
     for position in reversed(plausible):
         entry = marks[position]
         earliest_following = min(earliest_following, entry.stamp.time)
-        if (
-            next_trusted
-            and next_trusted.term == entry.term
-            and entry.stamp.time > next_trusted.time_of(entry) + TOLERANCE
-        ):
-            continue  # the cluster's clock shows that this stamp is too late
+        # Within a term, the cluster's clock shows when the entry was really appended.
+        if next_trusted is not None and next_trusted.term == entry.term:
+            true_time = next_trusted.time_of(entry)
+            if entry.stamp.time > true_time + TOLERANCE:
+                continue
         if entry.stamp.time < earliest_following + SKEW:
             trusted.add(position)
             next_trusted = entry

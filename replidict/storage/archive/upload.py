@@ -151,8 +151,9 @@ class Uploader:
         self._begun_part: Part | None = None  # the last part that this uploader has begun
         self.reached = 0
         """The index up to which the archive is known to be restorable."""
-        self.doubts = 0
-        """How often the archive could not be listed, or has turned out to lack something."""
+        self.suspected_losses = 0
+        """How often the archive could not be listed, or has turned out to lack something. When this changes, earlier
+        uploads no longer count."""
         self.gap = 0
         """The last entry of the latest gap in the part's log, or 0."""
         self.needs_log_after = 0
@@ -203,7 +204,7 @@ class Uploader:
         """List this cluster's folder in the archive (its part), and work out where uploading must continue.
 
         If the listing fails, or doesn't confirm that all earlier uploads can be restored, reset `reached` to 0 and
-        increment `doubts`. That tells the callers that they must upload again.
+        increment `suspected_losses`. That tells the callers that they must upload again.
         """
         self.forget()
         old_end = self._end
@@ -231,30 +232,43 @@ class Uploader:
         finally:
             if not is_confirmed:
                 self.reached = 0
-                self.doubts += 1
+                self.suspected_losses += 1
         if old_end and not is_confirmed:
             logger.warning("%s has lost files, and can't be restored in full until they are uploaded again", self)
 
     def _find_part(self) -> tuple[ArchivePlace, dict[str, int], bool]:
-        """Return this cluster's part, the sizes of its files, and whether the archive is empty. If the cluster has no
-        part that its log continues, it begins a new one. Raises `StorageError` if the archive is another cluster's."""
+        """Return this cluster's part, the sizes of its files, and whether the archive is empty."""
         with self._request():
             parts = parts_of(self._archive)
+        own_part = self._choose_part(parts)
+        self._report_newer_parts(parts, own_part)
+        sizes = parts[own_part].sizes if own_part in parts else {}
+        return self._archive.sub(own_part.name), sizes, not parts
+
+    def _choose_part(self, parts: dict[Part, PartContent]) -> Part:
+        """Return this cluster's latest part if its log continues that, or else a new one. Raises `StorageError` if the
+        archive is another cluster's."""
         facts = self._origin.facts()
         identity = facts.identity[:ID_LENGTH]
         cluster_id = facts.cluster_id[:ID_LENGTH]
         own_parts = [part for part in parts if part.identity == identity and part.cluster_id == cluster_id]
-        own_part = own_parts[-1] if own_parts else None
-        if own_part is None and parts and not any(self._descends_from(*each) for each in parts.items()):
+        if own_parts:
+            if self._continues(parts[own_parts[-1]].files):
+                return own_parts[-1]
+        elif parts and not any(self._descends_from(part, content) for part, content in parts.items()):
             raise StorageError(
                 f"it has the data of another cluster, and is left as it is. {self._origin.restore_advice}"
             )
-        if own_part is None or not self._continues(parts[own_part].files):
-            highest_number = max((part.number for part in parts), default=0)
-            own_part = Part(highest_number + 1, identity, cluster_id)
-            if parts and own_part != self._begun_part:
-                self._warn_of_hidden_writes(*max(parts.items()))
-            self._begun_part = own_part
+        highest_number = max((part.number for part in parts), default=0)
+        new_part = Part(highest_number + 1, identity, cluster_id)
+        if parts and new_part != self._begun_part:  # warn only once
+            latest_part = max(parts)
+            self._warn_of_hidden_writes(latest_part, parts[latest_part])
+        self._begun_part = new_part
+        return new_part
+
+    def _report_newer_parts(self, parts: dict[Part, PartContent], own_part: Part) -> None:
+        """Log an error if other clusters have begun parts that readers get instead of this cluster's."""
         newer_parts = [part for part in parts if part != own_part and part.number >= own_part.number]
         if newer_parts and newer_parts != self._newer_parts:
             logger.error(
@@ -263,8 +277,6 @@ class Uploader:
                 self, newer_parts[-1].name, own_part.name,
             )  # fmt: skip
         self._newer_parts = newer_parts
-        sizes = parts[own_part].sizes if own_part in parts else {}
-        return self._archive.sub(own_part.name), sizes, not parts
 
     def _warn_of_hidden_writes(self, part: Part, content: PartContent) -> None:
         """Log if the part that readers have got so far has writes that this cluster lacks."""
@@ -354,7 +366,8 @@ class Uploader:
         if self._part is None:
             self._list_part()
         old_end = self._end
-        if not (self._is_restorable and self._append(until)):
+        is_log_enough = self._is_restorable and self._append(until)
+        if not is_log_enough:
             self._upload_snapshot()
         self.reached = max(self.reached, until)
         if self._end > old_end:
@@ -432,20 +445,31 @@ class Uploader:
 
     def _merge_small_segments(self) -> None:
         """Upload this uploader's small segments again as one file, once there are enough."""
-        if len(self._small_segments) >= MERGE_AFTER or sum(size for _, size in self._small_segments) >= SEGMENT_BYTES:
-            if entries := self._read(self._small_segments[0][0].first - 1, self._small_segments[-1][0].last, inf):
-                self._write_segment(entries)
-            self._small_segments = []
+        total_size = sum(size for _, size in self._small_segments)
+        if len(self._small_segments) < MERGE_AFTER and total_size < SEGMENT_BYTES:
+            return
+        files = [file for file, _ in self._small_segments]
+        if entries := self._read(files[0].first - 1, files[-1].last, inf):
+            self._write_segment(entries)
+        self._small_segments = []
+
+    def _inherited_small_segments(self) -> list[SegmentFile]:
+        """Return the latest `MERGE_AFTER` consecutive small segments of other processes, newest first. The list is
+        empty if there are not that many."""
+        run: list[SegmentFile] = []
+        for file in reversed(_since_snapshot(self._files)):
+            if file.name in self._written_names or self._sizes[file.name] >= SMALL_FILE_BYTES:
+                run = []
+                continue
+            run.append(file)
+            if len(run) == MERGE_AFTER:
+                return run
+        return []
 
     def _merge_inherited_segments(self, part: ArchivePlace) -> None:
         """Merge the small segments that earlier processes have left, because each ran only briefly."""
-        small_files: list[SegmentFile] = []  # consecutive ones, newest first
-        for file in reversed(_since_snapshot(self._files)):
-            is_small = file.name not in self._written_names and self._sizes[file.name] < SMALL_FILE_BYTES
-            small_files = [*small_files, file] if is_small else []
-            if len(small_files) == MERGE_AFTER:
-                break
-        if len(small_files) < MERGE_AFTER:
+        small_files = self._inherited_small_segments()
+        if not small_files:
             return
         entries: list[Entry] = []
         for file in small_files:
@@ -483,21 +507,30 @@ class Uploader:
     def _renew_snapshot(self) -> None:
         """Upload a snapshot if the log since the last one is long or old. If the node can't make one, only warn,
         because the log is enough to restore from."""
+        if not self._is_snapshot_due() or clock() < self._snapshot_not_before:
+            return
+        self._snapshot_not_before = clock() + self._capped_interval(SNAPSHOT_RETRY)
+        try:
+            self._upload_snapshot()
+            self._snapshot_not_before = -inf
+        except ReplidictError as error:
+            if not self._is_stopped:
+                logger.warning("%s gets no new snapshot for now, so it can't be pruned: %s", self, error)
+
+    def _is_snapshot_due(self) -> bool:
+        """Whether there are entries after the last snapshot, and that snapshot is old or the log since then is long."""
         snapshots, segments = self._files
-        snapshot_index = snapshots[-1].index if snapshots else 0
-        since = snapshots[-1].time if snapshots else next((file.time for file in segments if file.time), self._now())
+        if snapshots:
+            snapshot_index = snapshots[-1].index
+            since: float = snapshots[-1].time
+        else:  # the log begins with the empty dict
+            snapshot_index = 0
+            since = next((file.time for file in segments if file.time), self._now())
         log_bytes = max(self._log_bytes, (self._end - snapshot_index) * ENTRY_BYTES)
         # File times are whole seconds, hence the 1, and may come from a clock that was ahead, hence `abs`.
         is_old = abs(self._now() - since) >= 1 + self._capped_interval(SNAPSHOT_EVERY)
         is_due = is_old or (log_bytes >= LONG_LOG_BYTES and log_bytes >= self._origin.snapshot_bytes())
-        if is_due and snapshot_index < self._end and clock() >= self._snapshot_not_before:
-            self._snapshot_not_before = clock() + self._capped_interval(SNAPSHOT_RETRY)
-            try:
-                self._upload_snapshot()
-                self._snapshot_not_before = -inf
-            except ReplidictError as error:
-                if not self._is_stopped:
-                    logger.warning("%s gets no new snapshot for now, so it can't be pruned: %s", self, error)
+        return is_due and snapshot_index < self._end
 
     # -- pruning ------------------------------------------------------------------------------------------------------
 
@@ -505,15 +538,15 @@ class Uploader:
         """Check this cluster's folder in the archive, upload what it has lost, merge small segments, and delete the
         files that are damaged or no longer needed. Also sets `tidy_at`, the time of the next call."""
         self.tidy_at = clock() + max(self._capped_interval(TIDY_EVERY), 1.0)
-        old_doubts = self.doubts
+        old_losses = self.suspected_losses
         self._list_part()
         part = self._part
         assert part is not None
         try:
-            if not self._check_inherited_files(part):
+            are_files_intact = self._check_inherited_files(part)
+            if not are_files_intact:
                 self._list_part()
-            # `_list_part` increments `doubts` if the archive can't be restored as far as it was uploaded.
-            if self.doubts != old_doubts:
+            if self.suspected_losses != old_losses:  # a listing has shown that something must be uploaded again
                 self.upload(self._origin.facts().applied)
             self._fill_gaps()
             for name in sorted(self._damaged):

@@ -67,7 +67,13 @@ _EXAMPLES = "'s3://bucket/dict' or 'sftp://user@host/dict'"
 
 _LIKE_URL = re.compile(r"[A-Za-z][\w+.-]+:/|.*://", re.DOTALL)
 # A password may contain any character, but an "@" in a path is not the end of one.
-_URL = re.compile(r"([A-Za-z][\w+.-]+)://(?:((?=[^/?]*[:@]).*)@)?([^?]*)(?:\?(.*))?", re.DOTALL)
+_URL = re.compile(
+    r"(?P<protocol>[A-Za-z][\w+.-]+)://"
+    r"(?:(?P<credentials>(?=[^/?]*[:@]).*)@)?"
+    r"(?P<path>[^?]*)"  # with the host
+    r"(?:\?(?P<query>.*))?",
+    re.DOTALL,
+)
 
 
 def is_url(location: object) -> bool:
@@ -118,17 +124,25 @@ def upload_location(archive: str | os.PathLike[str], path: str | os.PathLike[str
 
 def shown(location: str) -> str:
     """Return a folder or a valid URL without its credentials."""
-    match = _URL.fullmatch(location)
-    return location if match is None else f"{match[1]}://{re.split('[&#]', match[3])[0].rstrip('/')}"
+    if (match := _URL.fullmatch(location)) is None:
+        return location
+    return f"{match['protocol']}://{_shown_path(match).rstrip('/')}"
 
 
 def without_credentials(location: str) -> str:
     """Like `shown`, but keep what is needed to reach the archive and is not secret, such as `endpoint_url`."""
     if (match := _URL.fullmatch(location)) is None:
         return location
-    user = f"{match[2].partition(':')[0]}@" if match[2] and match[1] in SFTP else ""
-    query = "&".join(f"{name}={text}" for name, text in _query(match[4]).items() if not _is_secret(name, text))
-    return f"{match[1]}://{user}{re.split('[&#]', match[3])[0]}?{query}".removesuffix("?")
+    protocol = match["protocol"]
+    credentials = match["credentials"]
+    user = f"{credentials.partition(':')[0]}@" if credentials and protocol in SFTP else ""
+    query = "&".join(f"{name}={text}" for name, text in _query(match["query"]).items() if not _is_secret(name, text))
+    return f"{protocol}://{user}{_shown_path(match)}?{query}".removesuffix("?")
+
+
+def _shown_path(match: re.Match[str]) -> str:
+    """Return the host and path of a URL up to any & or #, because misplaced options with credentials may follow."""
+    return re.split("[&#]", match["path"])[0]
 
 
 def for_shell(location: str) -> str:
@@ -155,38 +169,44 @@ def _is_secret(name: str, text: str) -> bool:
     return isinstance(value, str) and (name not in _PUBLIC_OPTIONS or "@" in value)
 
 
+def _texts_to_mask(protocol: str, query: dict[str, str], user: str, password: str) -> list[str]:
+    """Return the credentials of a URL as a driver may quote them in its errors, shortest first."""
+    texts = [text for name, text in query.items() if _is_secret(name, text)]
+    texts.append(password if protocol in SFTP else password or user)  # elsewhere, a user alone may be a token
+    forms: set[str] = set()
+    for text in texts:
+        if len(text) > 3:  # shorter ones would also match ordinary words
+            forms.update((text, unquote(text)))
+    return sorted(forms, key=len)
+
+
 class _FileSystem:
     """The file system of a URL. It connects when it is first used."""
 
     def __init__(self, url: str) -> None:
         """Parse an archive's URL, and warn of likely mistakes in it. Doesn't connect yet. Raises `ValueError` if the
         URL is invalid."""
-        # The groups of the match are the protocol, the credentials, the path with its host, and the query.
-        if (match := _URL.fullmatch(url)) is None or not match[3].strip("/"):
+        match = _URL.fullmatch(url)
+        if match is None or not match["path"].strip("/"):
             raise ValueError(f"the URL of an archive must be a str like {_EXAMPLES}, with one protocol and a path")
-        self.protocol = match[1]
+        self.protocol = match["protocol"]
         self.shown = shown(url)
         _import_driver(self.protocol, self.shown)
-        query = _query(match[4])
+        query = _query(match["query"])
         self._options = {name: _parse_option(name, text) for name, text in query.items()}
-        user, _, password = (match[2] or "").partition(":")
-
-        # Drivers may quote credentials in their errors, so collect the texts that `opened` must mask. Very short ones
-        # are left out, because they would also match ordinary words.
-        secret_texts = [text for name, text in query.items() if _is_secret(name, text)]
-        secret_texts.append(password if self.protocol in SFTP else password or user)
-        self._secret_texts = sorted(
-            {form for text in secret_texts if len(text) > 3 for form in (text, unquote(text))}, key=len
-        )
+        user, _, password = (match["credentials"] or "").partition(":")
+        self._secret_texts = _texts_to_mask(self.protocol, query, user, password)
 
         # The driver gets the URL without its query. For S3 and SFTP, the credentials become options instead.
-        self._url = url[: match.end(3)]
+        self._url = url[: match.end("path")]
         if user and self.protocol in S3:  # unlike other drivers, s3fs doesn't look for them
             self._url = self.shown
-            self._options = self._options | {"key": unquote(user), "secret": unquote(password)}
+            self._options |= {"key": unquote(user), "secret": unquote(password)}
         elif user and self.protocol in SFTP:  # fsspec would not decode them
             self._url = self.shown
-            self._options |= {"username": unquote(user)} | ({"password": unquote(password)} if password else {})
+            self._options["username"] = unquote(user)
+            if password:
+                self._options["password"] = unquote(password)
         for text in self._mistakes(match):
             _warn(f"{self.shown}: {text}")
         self._opened: tuple[Any, str] | None = None
@@ -196,21 +216,28 @@ class _FileSystem:
     def _mistakes(self, match: re.Match[str]) -> Iterator[str]:
         """Describe likely mistakes in the URL. They are not corrected, because an existing program would then lose
         its archive."""
-        path = match[3]
+        path = match["path"]
         if re.search("[&#]", path):
-            if self._url == self.shown or (self.protocol in SFTP and "#" in path):
+            is_cut_off = self._url == self.shown or (self.protocol in SFTP and "#" in path)
+            if is_cut_off:
                 yield "the path is cut off at # or &: choose one without them, and put ? before the first option"
             elif re.search(r"&\w+=", path):
                 yield "what follows & is read as a part of the path: put ? before the first option"
-        names = [pair.partition("=")[0] for pair in (match[4] or "").split("&") if pair]
+        yield from self._mistakes_in_options(match["query"] or "")
+
+    def _mistakes_in_options(self, query: str) -> Iterator[str]:
+        names = [pair.partition("=")[0] for pair in query.split("&") if pair]
+        texts = _query(query)
         known_names = _options_of(self.protocol)
         for name, count in Counter(names).items():
             if count > 1:
                 yield f"{name}= is repeated, and only the last one counts: remove the others"
-            elif self._options[name] != _parse_option(name, _query(match[4])[name]):
+            elif self._options[name] != _parse_option(name, texts[name]):
                 yield f"{name}= is ignored, because the URL has credentials before its host: remove one of them"
-            elif name not in known_names and (similar := get_close_matches(name.lower(), known_names, 1, cutoff=0.8)):
-                yield f"the driver may ignore {name}=. Did you mean {similar[0]}=?"
+            elif name not in known_names:
+                similar = get_close_matches(name.lower(), known_names, 1, cutoff=0.8)
+                if similar:
+                    yield f"the driver may ignore {name}=. Did you mean {similar[0]}=?"
 
     def _connect(self) -> tuple[Any, str]:
         """Create a driver. Returns fsspec's file system, and the archive's path in it."""
@@ -250,14 +277,18 @@ class _FileSystem:
         if opened is not None and self.protocol in SFTP:
             opened[0].close()
 
+    def _connected(self) -> tuple[Any, str]:
+        """Like `_connect`, but reuse the last driver, unless its SFTP server has ended the connection."""
+        if self._opened is not None and self.protocol in SFTP and not self._opened[0].is_connected():
+            self._disconnect()
+        self._opened = self._opened or self._connect()
+        return self._opened
+
     @contextmanager
     def opened(self) -> Iterator[tuple[Any, str]]:
         """Yield fsspec's file system, and the archive's path in it. Any error of the driver becomes an `OSError`."""
         try:
-            if self._opened is not None and self.protocol in SFTP and not self._opened[0].is_connected():
-                self._disconnect()
-            self._opened = self._opened or self._connect()
-            files, root = self._opened
+            files, root = self._connected()
             yield files, root
             if self.protocol in S3 and not threading.main_thread().is_alive():
                 import asyncio
@@ -269,6 +300,7 @@ class _FileSystem:
         except Exception as error:  # noqa: BLE001 -- each driver has exceptions of its own
             error_type = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError
             text = describe_error(error)
+        # Raise outside the handler, so that the new error doesn't refer to the driver's, which may quote credentials.
         if error_type is OSError and self._is_worth_replacing():
             self._disconnect()
         for secret in reversed(self._secret_texts):
