@@ -70,7 +70,10 @@ class NodeConnection(sqlite3.Connection):
                     wal.release()  # records in the high-water mark that the log may now disappear
                 except OSError as error:
                     wal.must_stay = True
-                    logger.warning("%s: could not write its high-water mark: %s. %s", self.file, error, file_advice())
+                    logger.warning(
+                        "%s: could not write the file `mark` beside it, which records how far the database has been "
+                        "written: %s. %s", self.file, error, file_advice(),
+                    )  # fmt: skip
                 # While a second, read-only connection is open, closing this one leaves the files as they are.
                 if wal.must_stay:
                     with suppress(sqlite3.Error):  # the failure that set `must_stay` was already reported
@@ -109,11 +112,9 @@ def connect(
     has_synced = durability == "fsync" or file.with_name(high_water_mark.NAME).exists()
     check_outside(file, synced=has_synced and not is_unsynced(file.parent))
     with index_lock(file), refusing(file), ExitStack() as until_emptied, ExitStack() as on_failure:
-        free, reserve = disk_space.reserve_of(file.parent)
-        if free - disk_space.ballast_size(file.parent) < reserve:
-            # The disk is nearly full, and even reading needs room for SQLite's index. So give up the reserved space.
-            disk_space.release_ballast(file.parent)
-        if has_wal := wal_of(file).exists():
+        _make_room_to_open(file.parent)
+        has_wal = wal_of(file).exists()
+        if has_wal:
             reader = until_emptied.enter_context(_keeping_wal(file))
             check_format(schema.format_of(reader), file)  # the log may contain a later format than the database
         db = sqlite3.connect(
@@ -126,47 +127,66 @@ def connect(
         )
         db.file = file
         on_failure.callback(db.close)
-        synchronous = 2 if durability == "fsync" else 1  # FULL or NORMAL
-        pragmas = [("journal_mode", "WAL", "wal"), ("synchronous", synchronous, synchronous)]
-        if FSYNC_STOPS_IN_CACHE:
-            # Checkpoints only need their writes kept in order. For commits, see `WriteAheadLog.finish_commit`.
-            pragmas.append(("checkpoint_fullfsync", 1, 1))
-        for pragma, value, expected in pragmas:
-            db.execute(f"PRAGMA {pragma} = {value}")
-            (actual,) = db.execute(f"PRAGMA {pragma}").fetchone()
-            if actual != expected:
-                what = f"{pragma} is {actual!r} instead of {expected!r}: its file system can't keep data safe"
-                raise StorageError(f"{file}: {what}. Move the directory to a local disk")
-        # Keep SQLite's statement journals in memory, not in temporary files. They stay small, because the only
-        # statements that replace many rows run without a journal (see `Store._copy_snapshot`).
-        db.execute("PRAGMA temp_store = MEMORY")
-        # Some builds of SQLite overwrite deleted data with zeros by default. With large values, this makes SQLite write
-        # one and a half times as much.
-        db.execute("PRAGMA secure_delete = OFF")
+        _configure(db, file, durability)
         check_inside(db, file)
         if has_wal:
             before_checkpoint(db)
-        # Begin with an empty write-ahead log, so that a power cut can tear at most its last transaction. If the log
-        # can't be emptied, create the file `UNSYNCED` to record that.
+
+        # Begin with an empty write-ahead log, so that a power cut can tear at most its last transaction.
         forget_size(file)
         emptied = _empty_wal(db, file)
         until_emptied.close()
         if emptied and _convert_to_auto_vacuum(db, file):
-            return connect(file, durability)
-        (page_bytes,) = db.execute("PRAGMA page_size").fetchone()
-        db.execute("PRAGMA wal_autocheckpoint = 0")
-        db.execute(f"PRAGMA journal_size_limit = {log_bytes(page_bytes)}")
-        if emptied:
-            presize(file, page_bytes, sync_first=has_wal and durability == "fsync")
-        if durability == "fsync" and emptied:
-            atomic_files.remove(file.parent / UNSYNCED)
-        else:
-            (file.parent / UNSYNCED).touch(mode=0o600)
-        db.wal = WriteAheadLog(db, file, page_bytes, synced=durability == "fsync")
-        sync(file.parent)  # so that a new write-ahead log and mark are still in the directory after a power cut
+            return connect(file, durability)  # the file was replaced, and `db` is closed
+        _take_charge_of_wal(db, synced=durability == "fsync", is_empty=emptied, had_frames=has_wal)
         db.execute(f"PRAGMA busy_timeout = {round(BUSY_TIMEOUT * 1000)}")
         on_failure.pop_all()
     return db
+
+
+def _make_room_to_open(directory: Path) -> None:
+    """Give up the reserved space if the disk is nearly full, because even reading needs room for SQLite's index."""
+    free, reserve = disk_space.reserve_of(directory)
+    if free - disk_space.ballast_size(directory) < reserve:
+        disk_space.release_ballast(directory)
+
+
+def _configure(db: sqlite3.Connection, file: Path, durability: Literal["fsync", "process"]) -> None:
+    """Apply the settings. Raises `StorageError` if SQLite doesn't accept one that durability depends on (rule 2)."""
+    synchronous = 2 if durability == "fsync" else 1  # FULL or NORMAL
+    pragmas = [("journal_mode", "WAL", "wal"), ("synchronous", synchronous, synchronous)]
+    if FSYNC_STOPS_IN_CACHE:
+        # Checkpoints only need their writes kept in order. For commits, see `WriteAheadLog.finish_commit`.
+        pragmas.append(("checkpoint_fullfsync", 1, 1))
+    for pragma, value, expected in pragmas:
+        db.execute(f"PRAGMA {pragma} = {value}")
+        (actual,) = db.execute(f"PRAGMA {pragma}").fetchone()
+        if actual != expected:
+            what = f"{pragma} is {actual!r} instead of {expected!r}: its file system can't keep data safe"
+            raise StorageError(f"{file}: {what}. Move the directory to a local disk")
+    # Keep SQLite's statement journals in memory, not in temporary files. They stay small, because the only
+    # statements that replace many rows run without a journal (see `Store._copy_snapshot`).
+    db.execute("PRAGMA temp_store = MEMORY")
+    # Some builds of SQLite overwrite deleted data with zeros by default. With large values, this makes SQLite write
+    # one and a half times as much.
+    db.execute("PRAGMA secure_delete = OFF")
+
+
+def _take_charge_of_wal(db: NodeConnection, *, synced: bool, is_empty: bool, had_frames: bool) -> None:
+    """Set `db.wal`, through which the node runs its own checkpoints. Unless the write-ahead log begins empty and every
+    commit will be synced, create the file `UNSYNCED`."""
+    file = db.file
+    (page_bytes,) = db.execute("PRAGMA page_size").fetchone()
+    db.execute("PRAGMA wal_autocheckpoint = 0")
+    db.execute(f"PRAGMA journal_size_limit = {log_bytes(page_bytes)}")
+    if is_empty:
+        presize(file, page_bytes, sync_first=had_frames and synced)
+    if synced and is_empty:
+        atomic_files.remove(file.parent / UNSYNCED)
+    else:
+        (file.parent / UNSYNCED).touch(mode=0o600)
+    db.wal = WriteAheadLog(db, file, page_bytes, synced=synced)
+    sync(file.parent)  # so that a new write-ahead log and mark are still in the directory after a power cut
 
 
 def _empty_wal(db: sqlite3.Connection, file: Path) -> bool:
@@ -263,8 +283,10 @@ def check_inside(db: sqlite3.Connection, file: Path) -> None:
     with refusing(file):
         # `quick_check` does not compare indexes with their tables. So the tables with an index, which are small, are
         # checked in full.
-        indexed = ["fact", *(["large_state"] if schema.has_large(schema.format_of(db)) else [])]
-        for check in ("quick_check(1)", *(f"integrity_check({table})" for table in indexed)):
+        checks = ["quick_check(1)", "integrity_check(fact)"]
+        if schema.has_large(schema.format_of(db)):
+            checks.append("integrity_check(large_state)")
+        for check in checks:
             (verdict,) = db.execute(f"PRAGMA {check}").fetchone()
             if verdict != "ok":
                 raise damaged(file, f"SQLite finds it damaged: {verdict}")

@@ -167,16 +167,10 @@ class Directory:
         Raises `RemovedError` if the node was superseded, or `StorageError` if the file can't be created.
         """
         file = self.file
-        wal = Path(f"{file}-wal")
         self.check_notes()
         if file.exists():
             return False
-        for leftover in (wal, self.mark, self.path / MEMBER):
-            if leftover.exists():
-                finding = f"{file} is missing, but {leftover.name} is there: the node's data was partly removed"
-                damage = DamagedStorageError(f"{finding}. {damage_advice(self.path)}")
-                damage.finding = finding
-                raise damage
+        self._refuse_if_partly_removed()
         restoring = self.path / f"{FILE_NAME}.restoring"
         if fill is None and restoring.exists():
             raise StorageError(
@@ -201,6 +195,15 @@ class Directory:
             raise StorageError(f"{file}: could not be created: {error}. {file_advice()}") from error
         finally:
             remove(temporary)
+
+    def _refuse_if_partly_removed(self) -> None:
+        """Raise `DamagedStorageError` if other files show that the missing database has existed (rule 2)."""
+        for leftover in (Path(f"{self.file}-wal"), self.mark, self.path / MEMBER):
+            if leftover.exists():
+                finding = f"{self.file} is missing, but {leftover.name} is there: the node's data was partly removed"
+                damage = DamagedStorageError(f"{finding}. {damage_advice(self.path)}")
+                damage.finding = finding
+                raise damage
 
 
 def check_sqlite() -> None:
@@ -304,13 +307,16 @@ def refused_copy(directory: Path, text: str) -> StorageError:
 def write_initial_metadata(db: sqlite3.Connection, address: str, beginning: InitialState) -> None:
     """Write the first rows of a new node's table `fact`, such as its identity, its vote and its members."""
     own_name = named_among([*beginning.members.voters, *beginning.members.learners], address)
-    metadata = {
+    metadata: dict[str, object] = {
         "identity": schema.Identity(beginning.cluster_id, beginning.node_id, own_name),
         "vote": schema.Vote(),
         "applied": schema.Applied(),
         "log_start": schema.LogStart(),
         "members": beginning.members,
-        **({"joined_at": beginning.members.index} if beginning.members.index else {}),
-        "pins": schema.Pins({}, met_older=False),
     }
-    schema.put_metadata(db, metadata if beginning.promises is None else metadata | {"promises": beginning.promises})
+    if beginning.members.index:
+        metadata["joined_at"] = beginning.members.index
+    metadata["pins"] = schema.Pins({}, met_older=False)
+    if beginning.promises is not None:
+        metadata["promises"] = beginning.promises
+    schema.put_metadata(db, metadata)

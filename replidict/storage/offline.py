@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -180,56 +180,26 @@ def inspect(path: Path, last: int = 0) -> Inspected:
     """
     check_is_node(path)
     file = path / FILE_NAME
-    superseded_note = path / directory.SUPERSEDED
-    diverged_note = path / directory.DIVERGED
+    damage = None  # it is only noted, so that the rest can still be shown
     try:
-        # Check the files before SQLite opens them. Damage is only noted, so that the rest can still be shown.
-        damage = None
-        needless_damage = None
-        try:
-            with _unwrapping_errors():
-                check_outside(file, synced=not is_unsynced(path))
-        except StorageError as error:
-            damage = str(error)
+        damage = _damage_before_opening(file)
         file_bytes = size_of(file)
         wal_bytes = size_of(wal_of(file))
-        written_at = max(each.stat().st_mtime for each in (file, wal_of(file), path / "mark") if each.exists())
+        written_at = _last_written(file)
         mark = _readable_mark(path)
         with reading_database(file, has_lock=True) as db:
-            # Read the metadata, the log and the configurations.
-            file_format = schema.format_of(db)
-            if file_format > schema.LATEST:
-                check_format(file_format, file)
-            metadata = schema.read_metadata(db.execute("SELECT name, data FROM fact NOT INDEXED WHERE name != 'pins'"))
-            first_index, last_index, last_term, committed, entries = _log(db, file_format, metadata["log_start"], last)
-            committed = max(committed, metadata["applied"].index)
+            metadata = _metadata(db, file)
+            log = _log(db, metadata["log_start"], last)
+            committed = max(log.committed, metadata["applied"].index)
             committed_members, uncommitted_members = _configurations(db, metadata["members"], committed)
             level = _level(db, committed)
-
-            # Load the state as a starting node would, which checks all its rows.
-            machine = StateMachine(DEFAULT_CODEC)
-            if damage is None:
-                try:
-                    with _unwrapping_errors():
-                        store = _checked_store(db, file, mark)
-                        store.load_into(machine)
-                    needless_damage = store.needless_damage and f"{file}: damaged: {store.needless_damage}"
-                except StorageError as error:
-                    damage = str(error)
-            digest = machine.digested[1] or None
-            if damage is None:  # apply the rest of the log, to learn the last revision
-                with suppress(StorageError):  # an entry of release 0.1.0 may need the program's codec
-                    for index, _, command, *_ in log_rows(db, file_format, machine.applied_index + 1, last_index):
-                        machine.apply(index, command)
-                    machine.take_changes()  # they are not needed
-            machine.items.clear()  # `recover` reads more disks before the next garbage collection
+            state = _state(db, file, mark, log.last_index, damage)
+            damage = state.damage
 
             # A node that has stopped itself leaves a note: either it was refused as a copy, or its data is wrong.
-            diverged_reason = read_note(diverged_note) if diverged_note.exists() else ""
-            refused_copy = None
-            if directory.is_about_copy(diverged_reason):
-                refused_copy = diverged_reason
-            elif diverged_reason and not damage:
+            diverged_reason = _note_if_any(path / directory.DIVERGED) or ""
+            is_copy = directory.is_about_copy(diverged_reason)
+            if diverged_reason and not is_copy and not damage:
                 damage = diverged_reason
             identity = metadata["identity"]
             pins = _pins(db)
@@ -247,29 +217,48 @@ def inspect(path: Path, last: int = 0) -> Inspected:
         members=(committed_members, *uncommitted_members)[-1],
         settled=committed_members,
         between=uncommitted_members,
-        first_index=first_index,
-        last_index=last_index,
-        last_term=last_term,
+        first_index=log.first_index,
+        last_index=log.last_index,
+        last_term=log.last_term,
         committed=committed,
-        entries=entries,
+        entries=log.entries,
         written=written_at,
         file_bytes=file_bytes,
         wal_bytes=wal_bytes,
         feature_level=level,
-        digest=digest,
+        digest=state.digest,
         damage=damage,
-        needless_damage=needless_damage,
-        refused_copy=refused_copy,
+        needless_damage=state.needless_damage,
+        refused_copy=diverged_reason if is_copy else None,
         addresses=pins.addresses | {identity.node_id: identity.address},
         roster=pins.roster,
-        superseded=read_note(superseded_note) if superseded_note.exists() else None,
+        superseded=_note_if_any(path / directory.SUPERSEDED),
         marked=mark is not None and mark.is_readable,
         unsynced=is_unsynced(path),
         recovered=metadata.get("recovered"),
         joined_at=metadata.get("joined_at", 0),
-        last_revision=machine.revision,
-        origin=machine.system_rows.get("identity", b"").decode(),
+        last_revision=state.machine.revision,
+        origin=state.machine.system_rows.get("identity", b"").decode(),
     )
+
+
+def _damage_before_opening(file: Path) -> str | None:
+    """Return why a node would refuse its files before SQLite has even opened them, or None."""
+    try:
+        with _unwrapping_errors():
+            check_outside(file, synced=not is_unsynced(file.parent))
+    except StorageError as error:
+        return str(error)
+    return None
+
+
+def _last_written(file: Path) -> float:
+    files = (file, wal_of(file), file.with_name("mark"))
+    return max(each.stat().st_mtime for each in files if each.exists())
+
+
+def _note_if_any(note: Path) -> str | None:
+    return read_note(note) if note.exists() else None
 
 
 @contextmanager
@@ -301,16 +290,65 @@ def _readable_mark(path: Path) -> HighWaterMark | None:
         return None
 
 
-def _log(
-    db: sqlite3.Connection, file_format: int, start: schema.LogStart, last: int
-) -> tuple[int, int, int, int, list[Entry]]:
-    """Return the log's first index, its last index and term, its highest commit index, and its `last` entries."""
+def _metadata(db: sqlite3.Connection, file: Path) -> dict[str, Any]:
+    """Return the metadata except the pins, without verifying checksums. Refuses the file of a newer release."""
+    file_format = schema.format_of(db)
+    if file_format > schema.LATEST:
+        check_format(file_format, file)
+    return schema.read_metadata(db.execute("SELECT name, data FROM fact NOT INDEXED WHERE name != 'pins'"))
+
+
+class _LogFacts(NamedTuple):
+    first_index: int
+    last_index: int
+    last_term: int
+    committed: int
+    """The highest commit index that an entry records."""
+    entries: list[Entry]
+
+
+def _log(db: sqlite3.Connection, start: schema.LogStart, last: int) -> _LogFacts:
+    """Describe the log, and read its `last` entries."""
     first, last_index, committed = db.execute("SELECT min(idx), max(idx), max(committed) FROM log").fetchone()
     if first is None:
-        return start.index + 1, start.index, start.term, 0, []
+        return _LogFacts(start.index + 1, start.index, start.term, committed=0, entries=[])
     (last_term,) = db.execute("SELECT term FROM log WHERE idx = ?", (last_index,)).fetchone()
-    entries = [Entry(*row[:3]) for row in log_rows(db, file_format, last_index + 1 - last, last_index)]
-    return first, last_index, last_term, committed, entries
+    rows = log_rows(db, schema.format_of(db), last_index + 1 - last, last_index)
+    entries = [Entry(index, term, command) for index, term, command, *_ in rows]
+    return _LogFacts(first, last_index, last_term, committed, entries)
+
+
+class _StateFacts(NamedTuple):
+    machine: StateMachine
+    """The state after the last entry that could be applied, without its keys."""
+    digest: bytes | None
+    damage: str | None
+    needless_damage: str | None
+
+
+def _state(
+    db: sqlite3.Connection, file: Path, mark: HighWaterMark | None, last_index: int, damage: str | None
+) -> _StateFacts:
+    """Load the state as a starting node would, which checks all its rows, and then apply the rest of the log. Nothing
+    is loaded if `damage` has been found already."""
+    machine = StateMachine(DEFAULT_CODEC)
+    needless_damage = None
+    if damage is None:
+        try:
+            with _unwrapping_errors():
+                store = _checked_store(db, file, mark)
+                store.load_into(machine)
+            needless_damage = store.needless_damage and f"{file}: damaged: {store.needless_damage}"
+        except StorageError as error:
+            damage = str(error)
+    _, table_digest = machine.digested
+    if damage is None:
+        with suppress(StorageError):  # an entry of release 0.1.0 may need the program's codec
+            for index, _, command, *_ in log_rows(db, schema.format_of(db), machine.applied_index + 1, last_index):
+                machine.apply(index, command)
+            machine.take_changes()  # they are not needed
+    machine.items.clear()  # `recover` reads more disks before the next garbage collection
+    return _StateFacts(machine, table_digest or None, damage, needless_damage)
 
 
 def _pins(db: sqlite3.Connection) -> schema.Pins:
@@ -392,25 +430,33 @@ def _look_for_damage(path: Path) -> Finding | None:
     synced = not is_unsynced(path)
     is_running = is_locked(path)
     try:
-        if is_running:  # it checks the rest itself, but it may be about to refuse its log
+        if is_running:  # the node checks the database itself, but may be about to refuse its write-ahead log
             check_log(file, synced=synced)
             return None
-        with _unwrapping_errors():
-            check_outside(file, synced=synced)
-        mark = read_mark(path)
-        with reading_database(file) as db, _unwrapping_errors():
-            db.execute("BEGIN")
-            store = _checked_store(db, file, mark)
-            check_rows(db, store.applied, never_abort)
+        return _check_stopped_node(file, synced=synced)
     except DamagedStorageError as error:
         return Finding(error.finding, may_lack_writes=True)
-    except schema.Damage as error:  # only in the state table
+    except schema.Damage as error:  # a row of the state table is damaged, but the log is intact
         return Finding(f"{file}: {error}", may_lack_writes=False)
     except (sqlite3.Error, OSError) as error:
         if not is_unreadable(error):
             raise
         return Finding(f"{file}, or a file beside it, can't be read: {error}", may_lack_writes=True)
-    return Finding(f"{file}: {store.needless_damage}", may_lack_writes=False) if store.needless_damage else None
+
+
+def _check_stopped_node(file: Path, *, synced: bool) -> Finding | None:
+    """Raise an error for damage that would keep the node from starting. Returns any damage in log entries that the node
+    no longer needs."""
+    with _unwrapping_errors():
+        check_outside(file, synced=synced)
+    mark = read_mark(file.parent)
+    with reading_database(file) as db, _unwrapping_errors():
+        db.execute("BEGIN")
+        store = _checked_store(db, file, mark)
+        check_rows(db, store.applied, never_abort)
+    if store.needless_damage:
+        return Finding(f"{file}: {store.needless_damage}", may_lack_writes=False)
+    return None
 
 
 # -- recover cluster --------------------------------------------------------------------------------------------------
@@ -499,6 +545,9 @@ class Survivors:
 
     def refusal(self) -> ReplidictError | None:
         """Return an error that says why the recovery is refused, or None."""
+        return self._unusable_disk() or self._mismatched_disk() or self._unsuitable_log()
+
+    def _unusable_disk(self) -> ReplidictError | None:
         for node in self.nodes:
             if node.damage is not None:
                 return StorageError(node.damage)
@@ -512,10 +561,14 @@ class Survivors:
                 return StorageError(f"{node.path} may lack acknowledged writes. {node.refused_copy}")
         if self.chosen.superseded is not None:
             return RemovedError(f"{self.chosen.path} must not be used again. {self.chosen.superseded}")
+        return None
+
+    def _mismatched_disk(self) -> ReplidictError | None:
+        """Return an error unless the disks belong to different members of one cluster, with the same history."""
+        recovery = self.chosen.recovered
         disks_by_node_id: dict[str, Inspected] = {}
         for node in self.nodes:
             if node.identity.cluster_id != self.chosen.identity.cluster_id:
-                recovery = self.chosen.recovered
                 if recovery is not None and recovery.cluster_id == node.identity.cluster_id:
                     return ReplidictError(
                         f"{self.chosen.path} was recovered already, on {recovery.at}: start it, and have the others "
@@ -525,15 +578,21 @@ class Survivors:
                     f"{node.path} belongs to the cluster {node.identity.cluster_id}, and {self.chosen.path} to "
                     f"{self.chosen.identity.cluster_id}: they are not members of one cluster, or one was recovered"
                 )
-            if any(self.chosen.roster.get(name, node_id) != node_id for name, node_id in node.roster.items()):
+            common_founders = node.roster.keys() & self.chosen.roster.keys()
+            if any(node.roster[name] != self.chosen.roster[name] for name in common_founders):
                 return ReplidictError(
                     f"{node.path} has another history than {self.chosen.path}, and each may have writes that the other "
                     "lacks. Keep both, and name only the directories of the history that you choose"
                 )
-            if (first_disk := disks_by_node_id.setdefault(node.identity.node_id, node)) is not node:
+            first_disk = disks_by_node_id.setdefault(node.identity.node_id, node)
+            if first_disk is not node:
                 return ReplidictError(
                     f"{first_disk.path} and {node.path} are copies of one node: leave one of them out"
                 )
+        return None
+
+    def _unsuitable_log(self) -> ReplidictError | None:
+        """Return an error unless the chosen disk has the most up-to-date log, and that log has entries."""
         if self.furthest.lacks_data and not self.furthest.last_index:
             return ReplidictError(
                 f"{self.furthest.path} has no data: its node had joined the cluster, but stopped before it received "
@@ -560,29 +619,9 @@ class Survivors:
         if (refusal := self.refusal()) is not None:
             raise refusal
         old_identity = self.chosen.identity
-        earlier_recovery = self.chosen.recovered
         new_identity = schema.Identity(uuid.uuid4().hex, uuid.uuid4().hex, address or old_identity.address)
         now = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
-        certain = self.certain and (earlier_recovery is None or earlier_recovery.certain)
-        configurations = (self.chosen.settled, *self.chosen.between)
-        members = sorted(
-            {
-                address
-                for each in configurations
-                for address in self.chosen.addresses_of((*each.voters, *each.learners), each)
-            }
-        )
-        index = self.chosen.members.index
-        recovered = schema.Recovered(
-            cluster_id=old_identity.cluster_id,
-            at=now,
-            certain=certain,
-            node_id=old_identity.node_id,
-            address=old_identity.address,
-            index=index,
-            members=members,
-            before=earlier_recovery,
-        )
+        recovered = self._record_of_recovery(now)
         # If the recovery fails, the other disks must not stay superseded by a cluster that doesn't exist.
         with ExitStack() as undo:
             for node in self.others:
@@ -597,41 +636,35 @@ class Survivors:
             self._rewrite(new_identity, recovered, undo)
         return new_identity
 
+    def _record_of_recovery(self, now: str) -> schema.Recovered:
+        """Return what the founder remembers about the old cluster (rule 7)."""
+        chosen = self.chosen
+        earlier_recovery = chosen.recovered
+        old_addresses: set[str] = set()
+        for members in (chosen.settled, *chosen.between):
+            old_addresses.update(chosen.addresses_of((*members.voters, *members.learners), members))
+        return schema.Recovered(
+            cluster_id=chosen.identity.cluster_id,
+            at=now,
+            certain=self.certain and (earlier_recovery is None or earlier_recovery.certain),
+            node_id=chosen.identity.node_id,
+            address=chosen.identity.address,
+            index=chosen.members.index,
+            members=sorted(old_addresses),
+            before=earlier_recovery,
+        )
+
     def _rewrite(self, new_identity: schema.Identity, recovered: schema.Recovered, undo: ExitStack) -> None:
-        """Make the chosen node the only member of a new cluster: append that configuration to its log in a new term,
-        and replace its identity.
+        """Make the chosen node the only member of a new cluster, in one transaction.
 
         `undo` has the callbacks that make the other survivors' directories usable again. They must run only if the
         recovery has certainly failed.
         """
-        chosen = self.chosen
         file = self.chosen.path / FILE_NAME
-        index = chosen.last_index + 1
-        term = max(chosen.vote.term, chosen.last_term) + 1
-        only_member = cmd.Configuration([new_identity.address], [], {new_identity.address: new_identity.node_id})
-        commands = [cmd.encode(only_member)]
-        metadata = {
-            "identity": new_identity,
-            "vote": schema.Vote(term, None, chosen.vote.cuts),
-            "members": schema.Members(index, only_member.voters, [], only_member.node_ids),
-            "joined_at": 0,
-            "pins": schema.Pins({}, met_older=False),
-        }
         with closing(connect(file, "fsync")) as db:
             try:
                 db.execute("BEGIN IMMEDIATE")
-                if schema.format_of(db) > schema.FIRST:  # level 1 has neither locks nor `Tick`
-                    # Make new lock tokens begin far above any that the lost nodes may have given out.
-                    commands.append(cmd.encode(cmd.Tick(0, schema.later_number(0))))
-                last_index = chosen.last_index + len(commands)
-                rows = [
-                    (at, term, command, last_index, schema.log_crc(at, term, command, last_index))
-                    for at, command in enumerate(commands, index)
-                ]
-                schema.put(db, *schema.PUT_LOG, rows)
-                schema.put_metadata(
-                    db, metadata | {"recovered": msgspec.structs.replace(recovered, last_index=last_index)}
-                )
+                self._write_new_cluster(db, new_identity, recovered)
                 # An interruption during the commit leaves its outcome unknown, so only SQLite's errors are undone.
                 rollback = undo.pop_all()
                 try:
@@ -647,6 +680,34 @@ class Survivors:
             assert db.wal is not None
             with refusing(file):
                 db.wal.finish_commit()
+
+    def _write_new_cluster(
+        self, db: sqlite3.Connection, new_identity: schema.Identity, recovered: schema.Recovered
+    ) -> None:
+        """Append the new configuration to the chosen log in a new term, and replace the node's identity."""
+        chosen = self.chosen
+        index = chosen.last_index + 1
+        term = max(chosen.vote.term, chosen.last_term) + 1
+        only_member = cmd.Configuration([new_identity.address], [], {new_identity.address: new_identity.node_id})
+        commands = [cmd.encode(only_member)]
+        if schema.format_of(db) > schema.FIRST:  # level 1 has neither locks nor `Tick`
+            # Make new lock tokens begin far above any that the lost nodes may have given out.
+            commands.append(cmd.encode(cmd.Tick(0, schema.later_number(0))))
+        last_index = chosen.last_index + len(commands)
+        rows = [
+            (at, term, command, last_index, schema.log_crc(at, term, command, last_index))
+            for at, command in enumerate(commands, index)
+        ]
+        schema.put(db, *schema.PUT_LOG, rows)
+        metadata = {
+            "identity": new_identity,
+            "vote": schema.Vote(term, None, chosen.vote.cuts),
+            "members": schema.Members(index, only_member.voters, [], only_member.node_ids),
+            "joined_at": 0,
+            "pins": schema.Pins({}, met_older=False),
+            "recovered": msgspec.structs.replace(recovered, last_index=last_index),
+        }
+        schema.put_metadata(db, metadata)
 
 
 def _voters(members: schema.Members, nodes: Sequence[Inspected]) -> set[str]:

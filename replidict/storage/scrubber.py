@@ -32,6 +32,7 @@ import sqlite3
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
+from functools import cache
 from itertools import chain
 from math import inf
 from pathlib import Path
@@ -209,13 +210,15 @@ class Scrubber:
             return
         current_check = self._checks[self._check_index]
         last_row = self._last_row
-        # If most keys are gone, starting over is cheaper than correcting the count.
-        if current_check == self._state and (changes.cleared or len(changes.deleted) > changes.keys // 2):
-            self._begin_check(self._check_index)
-        elif current_check == self._state:
-            self._row_count -= sum(position <= last_row for position in changes.removed)
+        if current_check == self._state:
+            are_most_keys_gone = changes.cleared or len(changes.deleted) > changes.keys // 2
+            if are_most_keys_gone:  # starting over is cheaper than correcting the count
+                self._begin_check(self._check_index)
+            else:
+                self._row_count -= sum(position <= last_row for position in changes.removed)
         elif current_check == self._sessions:
-            self._row_count -= sum(each <= last_row and session is None for each, session in changes.sessions.items())
+            ended_sessions = [number for number, session in changes.sessions.items() if session is None]
+            self._row_count -= sum(number <= last_row for number in ended_sessions)
         elif current_check == self._system_rows and any(name <= last_row for name in changes.system_rows):
             self._row_count = None  # these may be new rows or deleted ones, so this pass can't compare the count
 
@@ -244,7 +247,10 @@ class Scrubber:
                 yield
         except (schema.Damage, OSError) as error:
             # The system's cache may still have the intact log. A node that simply stopped would lose those writes.
-            if not (is_unreadable(error) and wal.is_intact_in_cache() and store.file.renew_wal()):
+            if not is_unreadable(error) or not wal.is_intact_in_cache():
+                raise
+            was_rewritten = store.file.renew_wal()
+            if not was_rewritten:
                 raise
             finding = error if isinstance(error, schema.Damage) else f"its write-ahead log is unreadable ({error})"
             logger.warning(
@@ -288,7 +294,8 @@ class Scrubber:
             return True
         self._stop_at = self._stop_at or self._store.journal.end
         rows, all_read = self._read_rows(journal.records(db, after=self._last_row or 0))
-        return self._count_rows(rows, all_read, None, "record") or self._last_row >= self._stop_at
+        self._count_rows(rows, all_read, None, "record")
+        return all_read or self._last_row >= self._stop_at
 
     def _state(self, db: sqlite3.Connection) -> bool:
         """Compare the next rows of the state table with the keys in memory, and stop the node if they differ. Returns
@@ -299,7 +306,8 @@ class Scrubber:
         applied = self._store.applied
         items = self._machine.items
         self._stop_at = self._stop_at or applied.next_position  # keys that are added during the check are left out
-        removed_positions: set[int] | None = None  # looked up only if it is needed
+        was_cleared = any(changes.cleared for changes in self._store.table.gathered)
+        removed_positions = cache(lambda: self._unwritten_rows(lambda changes: changes.removed))  # rarely needed
         rows, all_read = self._read_rows(key_rows(db, self._store.journal.overwrites, self._last_row or 0))
         for position, key, value, revision in rows:
             try:
@@ -307,29 +315,24 @@ class Scrubber:
             except EncodingError:
                 item = None  # no key in memory can match this row
             if item is None or item.position != position:  # the row's removal must still be in the buffer
-                if removed_positions is None:
-                    removed_positions = self._unwritten_rows(lambda changes: changes.removed)
-                    was_cleared = any(changes.cleared for changes in self._store.table.gathered)
-                is_consistent = was_cleared or position in removed_positions
+                is_consistent = was_cleared or position in removed_positions()
+            elif item.revision > applied.revision:  # memory has a newer version
+                is_consistent = True
             else:
-                is_newer_in_memory = item.revision > applied.revision
-                is_consistent = is_newer_in_memory or (
-                    item.revision == revision and item.value == value and item.key == key
-                )
+                is_consistent = (item.revision, item.value, item.key) == (revision, value, key)
             if not is_consistent:
                 self._fail_on_mismatch(f"state row {position}, of the key {redacted(brief(key))},")
-        return self._count_rows(rows, all_read, applied.rows, "key") or self._last_row >= self._stop_at
+        self._count_rows(rows, all_read, applied.rows, "key")
+        return all_read or self._last_row >= self._stop_at
 
-    def _count_rows(self, rows: list[Any], all_read: bool, expected: int | None, what: str) -> bool:
-        """Count these rows. At the end of the table, raise an error if their number is wrong. Returns
-        `all_read`."""
+    def _count_rows(self, rows: list[Any], all_read: bool, expected: int | None, what: str) -> None:
+        """Count these rows, and remember the last. At the end of the table, raise an error if the count is wrong."""
         if rows:
             self._last_row = rows[-1][0]
             if self._row_count is not None:
                 self._row_count += len(rows)
         if all_read and expected is not None and self._row_count not in (None, expected):
             raise self._store.file.broken(f"it should hold {counted(expected, what)}, but has {self._row_count}")
-        return all_read
 
     def _sessions(self, db: sqlite3.Connection) -> bool:
         sessions = self._machine.sessions
@@ -338,7 +341,8 @@ class Scrubber:
         for number, session in rows:
             if number not in changed and _pack(session) != _pack(sessions.get(number)):
                 self._fail_on_mismatch(f"session {number}")
-        return self._count_rows(rows, all_read, self._store.applied.sessions, "session")
+        self._count_rows(rows, all_read, self._store.applied.sessions, "session")
+        return all_read
 
     def _system_rows(self, db: sqlite3.Connection) -> bool:
         system_rows = self._machine.system_rows
@@ -347,7 +351,8 @@ class Scrubber:
         for name, data in rows:
             if name not in changed and system_rows.get(name) != data:
                 self._fail_on_mismatch(f"the row {name!r} of `kept`")
-        return self._count_rows(rows, all_read, self._store.applied.system_rows, "system row")
+        self._count_rows(rows, all_read, self._store.applied.system_rows, "system row")
+        return all_read
 
 
 SHRINK_EVERY = 2.0
@@ -418,29 +423,25 @@ class Shrinker:
         """If a step is due, do a short piece of work, and schedule the next step. Rows that a mass deletion has left
         over are deleted first. Then surplus free pages are removed from the file."""
         now = self._clock()
-        # Wait until the step is due, unless there are leftover rows whose deletion has not begun yet.
-        if now < self._due and (self._deleting or not self._store.table.leftover):
-            return
         store = self._store
-        is_idle = self._store.file.commits == self._commits
+        has_new_leftover = not self._deleting and bool(store.table.leftover)
+        if now < self._due and not has_new_leftover:
+            return
+        is_idle = store.file.commits == self._commits
         if now >= self._check_at:
             self._check(now, is_idle)
-
-        # Choose how long this step may take, and which share of the thread's time the steps get. Under load, both are
-        # small, until removing the pages has taken so long that it is overdue.
         if self._surplus_pages <= 0:
             self._overdue_at = now + OVERDUE_AFTER
-        limits_under_load = OVERDUE if now > self._overdue_at else BESIDE_WRITES
-        step_seconds, time_share = IDLE if is_idle else limits_under_load
         self._deleting = bool(store.table.leftover)
+        step_seconds, time_share = self._limits(now, is_idle)
+
+        def is_time_up() -> bool:
+            return self._clock() > now + step_seconds
+
         if self._deleting:
-            is_full = store.file.space.room is not None and store.file.space.room <= 0
-            step_seconds, time_share = LEFTOVER_WHEN_FULL if is_full else LEFTOVER
-            store.delete_leftover(lambda: self._clock() > now + step_seconds)
+            store.delete_leftover(is_time_up)
         elif self._surplus_pages > 0:
-            self._surplus_pages -= store.file.shorten(
-                min(self._surplus_pages, SHRINK_PAGES), lambda: self._clock() > now + step_seconds
-            )
+            self._surplus_pages -= store.file.shorten(min(self._surplus_pages, SHRINK_PAGES), is_time_up)
             self._needs_checkpoint = True
 
         # The file gets shorter only at a checkpoint.
@@ -451,6 +452,16 @@ class Shrinker:
             self._due = now + (self._clock() - now) / time_share
         else:
             self._due = self._check_at
+
+    def _limits(self, now: float, is_idle: bool) -> tuple[float, float]:
+        """Return how many seconds this step may take, and which share of the thread's time the steps get."""
+        if self._deleting:
+            room = self._store.file.space.room
+            is_full = room is not None and room <= 0
+            return LEFTOVER_WHEN_FULL if is_full else LEFTOVER
+        if is_idle:
+            return IDLE
+        return OVERDUE if now > self._overdue_at else BESIDE_WRITES
 
     def _check(self, now: float, is_idle: bool) -> None:
         """Measure the free space, warn if the disk is filling up, and decide how many pages to remove."""

@@ -143,15 +143,7 @@ def copy(source_uri: str, target: Path, origin: Origin | None = None, *, check_a
         db.execute("ATTACH ? AS source", (source_uri,))
         db.execute("BEGIN")  # begin here, so that the source's format can't change once it has been read
         source_format = format_of(db, "source")
-        target_format = source_format - has_large(source_format)  # the same without the tables for large values
-        db.execute(f"PRAGMA user_version = {target_format}")
-        # Create only the tables that the source has. Otherwise, two snapshots of the same state might not be identical
-        # byte for byte.
-        tables = schema.state_tables(target_format)
-        is_copied_table = f"name IN ('fact', {', '.join(map(repr, tables))})"
-        definitions = f"SELECT sql FROM source.sqlite_schema WHERE type = 'table' AND {is_copied_table} ORDER BY name"
-        for (sql,) in db.execute(definitions).fetchall():
-            db.execute(sql)
+        tables = _create_tables_like_source(db, source_format)
         (keys,) = db.execute("SELECT count(*) FROM source.state").fetchone()
         row_bytes = disk_space.used_bytes(db, "source") // (1 + keys)
         rows_between_calls = max(1, min(1000, COPY_BYTES // row_bytes))
@@ -168,6 +160,20 @@ def copy(source_uri: str, target: Path, origin: Origin | None = None, *, check_a
             if origin is not None:
                 put_metadata(db, {"origin": origin})
             db.execute("COMMIT")
+
+
+def _create_tables_like_source(db: sqlite3.Connection, source_format: int) -> list[str]:
+    """Give an empty snapshot its format and its tables. Returns the names of the tables that hold the state."""
+    target_format = source_format - has_large(source_format)  # the same without the tables for large values
+    db.execute(f"PRAGMA user_version = {target_format}")
+    # Create only the tables that the source has. Otherwise, two snapshots of the same state might not be identical
+    # byte for byte.
+    tables = schema.state_tables(target_format)
+    is_copied_table = f"name IN ('fact', {', '.join(map(repr, tables))})"
+    definitions = f"SELECT sql FROM source.sqlite_schema WHERE type = 'table' AND {is_copied_table} ORDER BY name"
+    for (sql,) in db.execute(definitions).fetchall():
+        db.execute(sql)
+    return tables
 
 
 @contextmanager
@@ -344,9 +350,8 @@ def create_node(
         for (level,) in db.execute("SELECT data FROM kept WHERE name = 'level'").fetchall():
             file_format.upgrade_to(msgspec.msgpack.decode(level, type=int))
         revision = schema.later_number(max(applied.revision, highest_used))
-        applied = msgspec.structs.replace(
-            applied, revision=revision, sessions=0, digest=b"", system_rows=_skip_numbers(db, highest_used)
-        )
+        row_count = _skip_numbers(db, highest_used)
+        applied = msgspec.structs.replace(applied, revision=revision, sessions=0, digest=b"", system_rows=row_count)
         put_metadata(db, {
             "applied": applied,
             "log_start": schema.LogStart(applied.index, applied.term),

@@ -131,19 +131,26 @@ def check_wal(file: Path, recorded_bytes: int = 0, *, synced: bool = True) -> st
     except FileNotFoundError:
         return f"{path.name} is missing, and it held the latest writes" if recorded_bytes else None
     with wal:
-        if (size := os.fstat(wal.fileno()).st_size) < recorded_bytes:
+        size = os.fstat(wal.fileno()).st_size
+        if size < recorded_bytes:
             return f"{path.name} was cut off: it has {size} of its {recorded_bytes} bytes"
-        if size <= HEADER_BYTES or not (synced or recorded_bytes):
+        has_synced_header = synced or recorded_bytes > 0
+        if size <= HEADER_BYTES or not has_synced_header:
             return None
         header = wal.read(HEADER_BYTES)
         chain = _Chain(header)
         if not chain.has_header:
-            is_unused = not recorded_bytes and not any(header) and not wal.read().strip(b"\0")
-            return None if is_unused else f"the header of {path.name} is damaged"
+            if not recorded_bytes and _is_zeros(header) and _is_zeros(wal.read()):
+                return None  # `presize` has made it, and nothing was committed since
+            return f"the header of {path.name} is damaged"
         if synced and (bad_frame := _damaged_frame(wal, chain)):
             consequence = "transactions that were committed after it can't be read"
             return f"{path.name} is damaged in frame {bad_frame}, and {consequence}"
     return None
+
+
+def _is_zeros(data: bytes) -> bool:
+    return not data.strip(b"\0")
 
 
 class _Chain:
@@ -181,15 +188,20 @@ def _damaged_frame(wal: BinaryIO, chain: _Chain) -> int:
     while len(frame := wal.read(chain.frame_bytes)) >= FRAME_HEADER_BYTES:
         number += 1
         is_current = frame[8:16] == chain.salts  # otherwise it is left from before the last checkpoint
-        if is_current and has_commit_since_bad:
+        if first_bad and not is_current:
+            continue
+        if has_commit_since_bad:  # so this frame belongs to a later transaction
             return first_bad
-        is_verified = (is_current or not first_bad) and chain.verify(frame)
-        if first_bad or not (is_current and is_verified):
-            first_bad = first_bad or number
-            # If a sector begins with the salts (at byte 8), the fields before them may be those of an older frame.
-            is_split = (wal.tell() - len(frame) + 8) % _SECTOR == 0
-            if is_verified or (is_current and not is_split):
-                has_commit_since_bad = any(frame[4:8])  # only a commit's last frame has the database's size here
+        has_right_checksum = chain.verify(frame)
+        if not first_bad:
+            if is_current and has_right_checksum:
+                continue
+            first_bad = number
+        # Find out whether this frame ends a transaction, if its first two fields can be trusted. The salts vouch for
+        # them, unless a sector begins in between (at byte 8): the fields may then be those of an older frame.
+        is_split = (wal.tell() - len(frame) + 8) % _SECTOR == 0
+        if has_right_checksum or (is_current and not is_split):
+            has_commit_since_bad = any(frame[4:8])  # only a commit's last frame has the database's size here
     return 0
 
 
@@ -362,6 +374,12 @@ def _uri_after_crash(file: Path, cleanup: ExitStack, *, has_lock: bool) -> str:
         if not is_io_error(error):
             raise
         return _uri_of_copy(file, cleanup)  # SQLite would fail, instead of reading the frames before the bad block
+    return _uri_with_index(file, cleanup, has_lock=has_lock)
+
+
+def _uri_with_index(file: Path, cleanup: ExitStack, *, has_lock: bool) -> str:
+    """Return a URI with which SQLite reads the file and its log. It needs an index for that, but must neither change an
+    existing one, nor leave a new one behind."""
     uri = f"{sqlite_uri(file)}?mode=ro"
     index = Path(f"{file}-shm")
     if os.path.lexists(index):
@@ -590,26 +608,30 @@ class WriteAheadLog:
         frames, salts = self._committed()
         if not frames or self.mark is None:
             return
-        name = wal_of(self._file).name
         chain = _Chain(read(self._log.fileno(), HEADER_BYTES, 0))
         if not chain.has_header or chain.salts != salts:
-            raise schema.Damage(f"the header of {name} is damaged")
-        frame_bytes = chain.frame_bytes
+            raise schema.Damage(f"the header of {wal_of(self._file).name} is damaged")
         for first in range(0, frames, _VERIFY_FRAMES):
             count = min(_VERIFY_FRAMES, frames - first)
-            data = read(self._log.fileno(), count * frame_bytes, HEADER_BYTES + first * frame_bytes)
-            crc = zlib.crc32(data, zlib.crc32(salts + count.to_bytes()))
-            if crc == self._verified_crcs.get(first):  # unchanged since the last check, so skip SQLite's slow checksum
-                chain.skip(data[-frame_bytes:])
-            else:
-                for number in range(count):
-                    frame = data[number * frame_bytes : (number + 1) * frame_bytes]
-                    if frame[8:16] != salts or not chain.verify(frame):
-                        raise schema.Damage(f"{name} is damaged in frame {first + number + 1}")
-                self._verified_crcs[first] = crc
+            data = read(self._log.fileno(), count * chain.frame_bytes, HEADER_BYTES + first * chain.frame_bytes)
+            self._verify_chunk(chain, data, first, count)
             yield len(data)
-            if self._committed()[1] != salts:  # the log has started over
+            _, current_salts = self._committed()
+            if current_salts != salts:  # the log has started over
                 return
+
+    def _verify_chunk(self, chain: _Chain, data: bytes, first: int, count: int) -> None:
+        """Raise `schema.Damage` unless `data` has `count` intact frames. `first` is the number of frames before it."""
+        frame_bytes = chain.frame_bytes
+        crc = zlib.crc32(data, zlib.crc32(chain.salts + count.to_bytes()))
+        if crc == self._verified_crcs.get(first):  # unchanged since the last check, so skip SQLite's slow checksum
+            chain.skip(data[-frame_bytes:])
+            return
+        for number in range(count):
+            frame = data[number * frame_bytes : (number + 1) * frame_bytes]
+            if frame[8:16] != chain.salts or not chain.verify(frame):
+                raise schema.Damage(f"{wal_of(self._file).name} is damaged in frame {first + number + 1}")
+        self._verified_crcs[first] = crc
 
     def is_intact_in_cache(self) -> bool:
         """Whether SQLite would read the committed frames as they were written."""

@@ -361,30 +361,21 @@ class RowJournal:
             return
         self._has_seen_step = True  # a merge may begin only after the node's first write
         record = Overwrites()
-        # The system rows that hold the deadlines of keys, by the position of the key.
-        deadline_names = {position: name for name in with_keep_alive(system_rows) if (position := _position_in(name))}
+        deadline_names = _deadline_names(system_rows)
         if self.takes_rows:
-            # Take the small values, and then the deadlines, of the keys that already have a row.
+            # Only the keys that have a row can be overwritten.
             (last_position,) = self._db.execute("SELECT coalesce(max(position), 0) FROM state").fetchone()
-            for position in _if_scattered(
-                [position for position in with_keep_alive(rows) if position <= last_position and position not in large]
-            ):
-                row = rows[position]
-                if (value := row.value) is not None and len(value) <= VALUE_BYTES:
-                    record.values[position] = NewValue(
-                        value, row.revision, state_crc(position, row.key, value, row.revision)
-                    )
-                    del rows[position]
-            for position in _if_scattered(
-                [position for position in with_keep_alive(deadline_names) if position <= last_position]
-            ):
-                record.deadlines[position] = system_rows.pop(deadline_names.pop(position))
+            record.values = _take_values(rows, last_position, large)
+            with_deadline = [position for position in with_keep_alive(deadline_names) if position <= last_position]
+            for position in _if_scattered(with_deadline):
+                name = deadline_names.pop(position)
+                record.deadlines[position] = system_rows.pop(name)
             # The journal only overwrites, so add a row for each key that had no deadline. Existing rows stay untouched.
             put(self._db, *_ADD_DEADLINES, record.deadline_rows(with_keep_alive(record.deadlines)))
         # The remaining deadlines go to their rows, so cancel their older versions in the journal.
-        record.deadlines |= {
-            position: None for position in with_keep_alive(deadline_names) if self.overwrites.deadline_at(position)
-        }
+        for position in with_keep_alive(deadline_names):
+            if self.overwrites.deadline_at(position):
+                record.deadlines[position] = None
         if record:
             self._append(record)
 
@@ -453,6 +444,27 @@ class RowJournal:
         if self._first == merge.end:
             self.overwrites = merge.later
             self._merge = None
+
+
+def _deadline_names(system_rows: dict[str, bytes]) -> dict[int, str]:
+    """Return the names of the system rows that hold the deadlines of keys, by the position of the key."""
+    names = {}
+    for name in with_keep_alive(system_rows):
+        if position := _position_in(name):
+            names[position] = name
+    return names
+
+
+def _take_values(rows: dict[int, KeyChange], last_position: int, large: Container[int]) -> dict[int, NewValue]:
+    """Remove the scattered overwrites with short values from `rows`, and return them by position."""
+    overwritten = [at for at in with_keep_alive(rows) if at <= last_position and at not in large]
+    values = {}
+    for at in _if_scattered(overwritten):
+        row = rows[at]
+        if (value := row.value) is not None and len(value) <= VALUE_BYTES:
+            values[at] = NewValue(value, row.revision, state_crc(at, row.key, value, row.revision))
+            del rows[at]
+    return values
 
 
 def _if_scattered(positions: list[int]) -> Iterable[int]:

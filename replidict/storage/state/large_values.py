@@ -123,7 +123,7 @@ class LargeValues:
     def _cut(self, row: LogRow) -> LogRow:
         """Move the large values of a log row's command to the table `large_value`, and return the row without them. The
         values are also added to `waiting`, so that the state table can refer to them later."""
-        index, _, command, *_ = row
+        index, term, command, committed, crc = row
         # A value's id consists of the entry's index and `ENTRY_BITS` bits for its number, which limits both. The first
         # file format, which has no table `kept`, can't store values separately.
         spans = list(_large(index, command)) if self._format.keeps and index <= LAST_ENTRY else []
@@ -143,7 +143,7 @@ class LargeValues:
             value_rows.append((first_id + number, offset_in_rest, view[start:end]))
             self._wait(_Value(first_id + number, command, start, length))
         put(self._db, *_PUT_VALUE, value_rows)
-        return (index, row[1], b"".join((*remaining_parts, view[end:])), *row[3:])
+        return index, term, b"".join((*remaining_parts, view[end:])), committed, crc
 
     def delete_from(self, index: int) -> None:
         """Delete the large values of the log entries from `index` on, because these entries were truncated."""
@@ -211,15 +211,20 @@ def _large(index: int, command: bytes) -> Iterator[tuple[int, int]]:
         return  # no value has more than 255 bytes, so skip the decoding, which is slow for many short commands
     end = 0
     for value in values(cmd.decode_at(index, command)):
-        length = len(value)
-        if length > LARGE_BYTES:
-            # Search for the value after its MessagePack header, `bin 16` or `bin 32`.
-            header = b"\xc5" + length.to_bytes(2) if length < 1 << 16 else b"\xc6" + length.to_bytes(4)
-            start = command.index(header, end) + len(header)
-            while not command.startswith(value, start):
-                start = command.index(header, start) + len(header)
-            end = start + length
-            yield start, length
+        if len(value) > LARGE_BYTES:
+            start = _offset_of(value, command, end)
+            end = start + len(value)
+            yield start, len(value)
+
+
+def _offset_of(value: bytes, command: bytes, after: int) -> int:
+    """Find a value in a command by its MessagePack header, `bin 16` or `bin 32`. Other bytes may look like that."""
+    length = len(value)
+    header = b"\xc5" + length.to_bytes(2) if length < 1 << 16 else b"\xc6" + length.to_bytes(4)
+    start = command.index(header, after) + len(header)
+    while not command.startswith(value, start):
+        start = command.index(header, start) + len(header)
+    return start
 
 
 def values(command: cmd.Command) -> Iterator[bytes]:
