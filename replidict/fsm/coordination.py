@@ -222,11 +222,11 @@ class CoordinationState:
 
     def expire_overdue(self, positions: Iterable[int]) -> None:
         """Remove the keys at these positions if they are overdue."""
-        keys = [
-            self.leases.expiring[position].key
-            for position in dict.fromkeys(positions)
-            if (deadline := self.leases.deadline(position)) is not None and deadline <= self.clock.now
-        ]
+        keys = []
+        for position in dict.fromkeys(positions):
+            deadline = self.leases.deadline(position)
+            if deadline is not None and deadline <= self.clock.now:
+                keys.append(self.leases.expiring[position].key)
         if keys:
             self.expired += len(keys)
             self._remove(keys, "expire")

@@ -489,24 +489,32 @@ class KeyMap:
             return view
         for _ in range(TRIES):
             items = self.items
-            views = self._views
-            settled_revision = self.settled
             if len(items) <= COPY_AT_ONCE and not if_small:
                 return None
-            published_map = self.readable
-            actual_map = published_map.find() if isinstance(published_map, StandIn) else published_map
-            has_no_overlay = actual_map is items or type(actual_map) is Hiding
-            if has_no_overlay and self.revision == settled_revision:  # no change is in progress
-                view = views.begin(items, self.plain, settled_revision)
-                if hide and isinstance(actual_map, Hiding):
-                    view.hide(actual_map.hidden)
-                # Check again after registering the `FrozenView`. The thread that changes the map increases `revision`,
-                # or hides keys, before it looks for views.
-                if self.revision == settled_revision and self.readable is published_map and self.items is items:
-                    views.unchanged = view if actual_map is items else None
-                    return view
+            view = self._begin_view(items, hide)
+            if view is not None:
+                return view
             pause()
         return None
+
+    def _begin_view(self, items: dict[Hashable, Item], hide: bool) -> FrozenView | None:
+        """Register and return a view of the map `items`, or return None if a change is in progress."""
+        views = self._views
+        settled_revision = self.settled
+        published_map = self.readable
+        actual_map = published_map.find() if isinstance(published_map, StandIn) else published_map
+        has_overlay = actual_map is not items and type(actual_map) is not Hiding
+        if has_overlay or self.revision != settled_revision:
+            return None
+        view = views.begin(items, self.plain, settled_revision)
+        if hide and isinstance(actual_map, Hiding):
+            view.hide(actual_map.hidden)
+        # Check again after registering the view. The thread that changes the map increases `revision`, or hides keys,
+        # before it looks for views.
+        if self.revision != settled_revision or self.readable is not published_map or self.items is not items:
+            return None
+        views.unchanged = view if actual_map is items else None
+        return view
 
     def _copy(self) -> Mapping[Hashable, Item] | None:
         """Copy the map, or return None if another thread has changed it meanwhile."""

@@ -80,12 +80,13 @@ class LoadedDeadlines:
     ) -> Iterator[tuple[str, bytes]]:
         """Make a record of each row that holds a key's deadline, and yield all other rows. `items` is the dict to which
         the rows belong. To save memory, an equal record in `known` is reused."""
-        key_by_position: dict[int, Hashable] = {}  # built only if there is any deadline
+        key_by_position: dict[int, Hashable] = {}
         for name, data in rows:
             if not name.startswith(DEADLINE_ROW):
                 yield name, data
                 continue
-            key_by_position = key_by_position or {item.position: key for key, item in items.items()}
+            if not key_by_position:  # build it only if there is any deadline
+                key_by_position = {item.position: key for key, item in items.items()}
             position = int(name.removeprefix(DEADLINE_ROW))
             row = _decode_deadline(data)
             deadline = NEVER if row.deadline is None else row.deadline

@@ -218,31 +218,35 @@ def adds_key(keys: KeyMap, write: EntryWrite) -> bool:
 def add_entries(keys: KeyMap, writes: list[EntryWrite], pending: Pending) -> None:
     """Add a transaction's jobs and stream entries to `pending`, as part of the current revision, and remove the oldest
     entries of streams that exceed `keep`. The writes must have passed `check_entries`."""
-    queues = keys.coordination.queues
     removals_left = PER_ENTRY_MAX
     for write in writes:
         if isinstance(write, cmd.ImportJob):
             _import_job(keys, write, pending)
         elif adds_key(keys, write):
-            op = write.operation
-            series = queues.begin(op.prefix, jobs=isinstance(op, cmd.PutJob))
-            number, key = next_entry(keys, op.prefix, series, pending)
-            item = keys.make_item(None, key, encode_key(key), op.value)
-            pending[key] = item
-            if isinstance(op, cmd.PutJob):
-                _add_job(keys, op, series, number, item.position)
-                continue
-            # Each append may remove one old entry, and all together `removals_left` more. If `keep` has been lowered
+            # Each append may remove one old entry, and all together `PER_ENTRY_MAX` more. If `keep` has been lowered
             # further, later appends remove the rest.
-            series, old_numbers = series.with_last(number, op.keep, removals_left + 1)
-            removals_left -= max(len(old_numbers) - 1, 0)
-            for old_number in old_numbers:
-                old_key = key_of(op.prefix, old_number)
-                old_item = pending.get(old_key, keys.items.get(old_key))
-                if old_item is not None:
-                    pending[old_key] = None
-                    keys.note_removal(old_item)
-            _note_entry(keys, op.prefix, series, item)
+            removed_count = _add_entry(keys, write.operation, pending, max_removed=removals_left + 1)
+            removals_left -= max(removed_count - 1, 0)
+
+
+def _add_entry(keys: KeyMap, op: cmd.Append | cmd.PutJob, pending: Pending, max_removed: int) -> int:
+    """Add a job or a stream entry to `pending`. Returns how many old entries a stream drops because of `keep`."""
+    series = keys.coordination.queues.begin(op.prefix, jobs=isinstance(op, cmd.PutJob))
+    number, key = next_entry(keys, op.prefix, series, pending)
+    item = keys.make_item(None, key, encode_key(key), op.value)
+    pending[key] = item
+    if isinstance(op, cmd.PutJob):
+        _add_job(keys, op, series, number, item.position)
+        return 0
+    series, old_numbers = series.with_last(number, op.keep, max_removed)
+    for old_number in old_numbers:
+        old_key = key_of(op.prefix, old_number)
+        old_item = pending.get(old_key, keys.items.get(old_key))
+        if old_item is not None:
+            pending[old_key] = None
+            keys.note_removal(old_item)
+    _note_entry(keys, op.prefix, series, item)
+    return len(old_numbers)
 
 
 def _import_job(keys: KeyMap, op: cmd.ImportJob, pending: Pending) -> None:

@@ -429,16 +429,26 @@ class QueueTable:
         number = number_in(prefix, key)
         if series is None or number is None:
             return
-        if number > series.last:  # it is the newest entry; the numbers that it skips are a gap
-            needs_gaps = not (series.jobs and self.has_level_4)  # only the readers of a stream use them
-            extended = series.reach(number) if needs_gaps else series._replace(last=number)
-            self.note(prefix, extended.with_few_gaps() if self.has_level_5 else extended)
-        elif self.has_level_6 and not series.jobs:  # an old entry of a stream has come back
-            revived = series.revive(number, lambda each: key_of(prefix, each) in keys)
-            if revived is not series:
-                self.note(prefix, revived.with_few_gaps().with_few_gaps())  # each call drops one gap at most
+        if number > series.last:
+            self._extend(prefix, series, number)
+        elif not series.jobs and self.has_level_6:
+            self._revive(prefix, series, number, keys)
         if series.jobs and position not in self.jobs:
             self.add(JobRecord(prefix, number, priority=0), position)
+
+    def _extend(self, prefix: str, series: Series, number: int) -> None:
+        """Make this number the newest of a series. The numbers that it skips become a gap."""
+        needs_gaps = not series.jobs or not self.has_level_4  # only streams use gaps, but queues once had them too
+        series = series.reach(number) if needs_gaps else series._replace(last=number)
+        if self.has_level_5:
+            series = series.with_few_gaps()
+        self.note(prefix, series)
+
+    def _revive(self, prefix: str, series: Series, number: int, keys: Container[Hashable]) -> None:
+        """Record that an old entry of a stream has come back."""
+        revived = series.revive(number, exists=lambda each: key_of(prefix, each) in keys)
+        if revived is not series:
+            self.note(prefix, revived.with_few_gaps().with_few_gaps())  # it may have two new gaps, and a call drops one
 
     def note(self, prefix: str, series: Series) -> None:
         """Record a changed series."""
@@ -528,18 +538,19 @@ class QueueTable:
         """Apply `PassJob`: give the job to a waiting worker that has not tried it, or else give it back to its queue.
         Returns what `give_back` does."""
         position = self.held.get(op.request)
-        if position is not None:
-            job = self.jobs[position]
-            tried = (*job.tried, op.worker)
-            request = self._next_worker_to_try(job.prefix, set(tried)) if len(tried) <= TRIED_MAX else None
-            if request is not None:
-                self._take_from_worker(position, job)
-                self._set_error(job, op.error)
-                job.attempts -= 1  # the next worker continues the same attempt
-                job.tried = tried
-                self._give_to_waiting(position, request)
-                return True
-        return self.give_back(op.request, op.rest_ms, op.error)
+        if position is None:
+            return self.give_back(op.request, op.rest_ms, op.error)
+        job = self.jobs[position]
+        tried = (*job.tried, op.worker)
+        next_request = self._next_worker_to_try(job.prefix, set(tried)) if len(tried) <= TRIED_MAX else None
+        if next_request is None:
+            return self.give_back(op.request, op.rest_ms, op.error)
+        self._take_from_worker(position, job)
+        self._set_error(job, op.error)
+        job.attempts -= 1  # the next worker continues the same attempt
+        job.tried = tried
+        self._give_to_waiting(position, next_request)
+        return True
 
     def _next_worker_to_try(self, prefix: str, tried: set[int]) -> int | None:
         """Choose the waiting request that gets a job which the workers in `tried` could not decode. Prefers the first
@@ -754,9 +765,11 @@ class QueueTable:
         was_last_attempt = count and 0 < job.max_attempts <= job.attempts
         if fail or was_last_attempt:
             self._fail(position, job)
-        else:
-            self._take_from_worker(position, job)
-            self._free_or_delay(position, job, _backoff_ms(job.attempts) if rest_ms is None else rest_ms)
+            return job
+        if rest_ms is None:
+            rest_ms = _backoff_ms(job.attempts)
+        self._take_from_worker(position, job)
+        self._free_or_delay(position, job, rest_ms)
         return job
 
     def _fail(self, position: int, job: JobRecord) -> None:
@@ -850,8 +863,11 @@ class QueueTable:
         self.indexes = {prefix: JobIndex() for prefix, each in self.series.items() if each.jobs}
         self._load_jobs_without_rows(items)
         self.jobs.update((position, decode_job(data)) for position, data in job_rows)
+        self._index_jobs()
+        self._load_waiting(waiting_rows)
 
-        # Rebuild the indexes and timers. Each job is running, delayed, failed or free.
+    def _index_jobs(self) -> None:
+        """Rebuild the indexes and timers of the loaded jobs. Each job is running, delayed, failed or free."""
         for position, job in self.jobs.items():
             index = self.indexes[job.prefix]
             index.add(job)
@@ -869,8 +885,9 @@ class QueueTable:
         for heap in self._free_heaps.values():
             heapq.heapify(heap)
 
-        # Put the waiting requests back in line, in their original order.
-        waiting_requests = {request: msgspec.msgpack.decode(data, type=Waiting) for request, data in waiting_rows}
+    def _load_waiting(self, rows: Iterator[tuple[int, bytes]]) -> None:
+        """Put the waiting requests back in line, in their original order."""
+        waiting_requests = {request: msgspec.msgpack.decode(data, type=Waiting) for request, data in rows}
         for request, record in sorted(waiting_requests.items(), key=lambda pair: pair[1].turn):
             self.waiting[request] = record
             self._wait_lines.setdefault(record.prefix, {})[request] = None

@@ -501,7 +501,7 @@ class StateMachine(KeyMap):
                 if self._conditions_hold(op):  # otherwise it writes nothing, so it needs no room
                     return f"DictFull: {refused}"
         if type(self._batch_limit) is SizeLimit:
-            evicted_bytes = sum(size for _, _, size, _ in evictions)
+            evicted_bytes = sum(eviction.size for eviction in evictions)
             op = self._batch_limit.admit(self, op, growth, evicted_bytes, self._conditions_hold)
         if quotas and evictions:  # evict only when the operation is about to change its first key
             quotas.make_room = partial(self._evictor.evict, evictions, self.revision)

@@ -13,6 +13,7 @@ import struct
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Hashable, Mapping
 from decimal import ROUND_HALF_EVEN, Context, Decimal, Inexact
+from itertools import chain
 from operator import attrgetter
 from typing import Final, Literal, NamedTuple, TypeAlias
 
@@ -140,7 +141,8 @@ def summaries(items: Mapping[Hashable, Item], ranges: Collection[KeyRange]) -> l
         return [summary([items[key] for key in with_keep_alive(keys)])]
 
     # Sorting the keys would hold the GIL for too long. Instead, put them into the buckets between the ranges' bounds.
-    edges = sorted({edge for each in with_keep_alive(ranges) for edge in each.bounds() if edge is not None})
+    bounds = [each.bounds() for each in with_keep_alive(ranges)]
+    edges = sorted({edge for edge in chain.from_iterable(bounds) if edge is not None})
     buckets: list[list[Item]] = [[] for _ in range(len(edges) + 1)]
     for key, item in with_keep_alive(items.items()):
         if type(key) is str:
@@ -148,7 +150,7 @@ def summaries(items: Mapping[Hashable, Item], ranges: Collection[KeyRange]) -> l
     counts, revisions = zip(*map(summary, buckets), strict=True)
 
     results = []
-    for first, end in map(KeyRange.bounds, with_keep_alive(ranges)):
+    for first, end in with_keep_alive(bounds):
         start = bisect_right(edges, first)
         stop = None if end is None else bisect_right(edges, end)
         results.append((sum(counts[start:stop]), max(revisions[start:stop], default=0)))
@@ -311,17 +313,18 @@ def planned(op: cmd.Transact, items: Mapping[Hashable, Item]) -> list[Step] | by
         item = items.get(canonical)
         stored_value = None if item is None else item.value
         old_value = planned_values.get(canonical, stored_value)
-        value: bytes | None = None
         match write:
             case cmd.Put() | cmd.Rewrite():
-                value = write.value
-            case cmd.Delete() | cmd.FinishJob() if old_value is None:
-                continue  # there is nothing to remove
+                value: bytes | None = write.value
             case cmd.Increment():
                 total = incremented(write, old_value)
                 if not isinstance(total, bytes):
                     return write.key
                 value = total
+            case _:  # `Delete` or `FinishJob`
+                if old_value is None:
+                    continue  # there is nothing to remove
+                value = None
         planned_values[canonical] = value
         keep_expiry = isinstance(write, cmd.Increment | cmd.Rewrite)
         steps.append(Step(canonical, write.key, value, expiring, keep_expiry))

@@ -173,30 +173,32 @@ class TokenGuard:
         raises `LeaseLost` or `AccessDenied`. `traits.uses` lists the kinds of ids that the operation names, and
         `traits.opens` those that it may create.
         """
-        coordination = self._coordination
         traits: Traits = part.traits
-        if "session" in traits.uses and coordination.tokens.owners.get(part.session) != self.token.id:
+        if "session" in traits.uses and self._coordination.tokens.owners.get(part.session) != self.token.id:
             return False
         lease = part.lease if "lease" in traits.uses else None
         if lease is not None and not self._owns(lease):
             if "lease" not in traits.opens:
                 raise LeaseLost(f"the lease {lease} has ended, or was never granted")
-            if lease in coordination.leases.open:
+            if lease in self._coordination.leases.open:
                 raise self._denied(f"may not use the lease {lease}, which belongs to another program")
-        if "request" not in traits.uses:
-            return True
+        if "request" in traits.uses:
+            return self._check_request(part, lease)
+        return True
 
+    def _check_request(self, part: Any, lease: int | None) -> bool:
+        """Like `_check_ownership`, for the operation's request. `lease` is the lease that the operation names."""
         request, lock_name = cmd.request_of(part)
         if lease is not None and lock_name is not None:
-            earlier_lock = coordination.locks.requests_of(lease).get(request)
+            earlier_lock = self._coordination.locks.requests_of(lease).get(request)
             if earlier_lock not in (None, lock_name):
                 raise self._denied(f"may not use the request {request} for two locks")
-        lease_of_request = lease_of(coordination, request, lock_name)
+        lease_of_request = lease_of(self._coordination, request, lock_name)
         if lease_of_request is None or self._owns(lease_of_request):
             return True
-        if "request" in traits.opens or traits.is_write:
+        if "request" in part.traits.opens or part.traits.is_write:
             raise self._denied(f"may not use the request {request}, which belongs to another program")
-        return False
+        return False  # it would only end another program's request
 
     def _check_limits(self, part: Any) -> None:
         """Raise `AccessDenied` if the operation would give the token too many leases, requests, queues or streams, or
@@ -254,10 +256,11 @@ class TokenGuard:
                 if key not in largest_size:
                     item = self._keys.items.get(key)
                     largest_size[key] = 0 if item is None else len(item.value)
-                values = (write.by, write.default) if isinstance(write, cmd.Increment) else write.stored_values()
-                largest_size[key] = max([largest_size[key], *map(len, values)])
                 if isinstance(write, cmd.Increment):
+                    largest_size[key] = max(largest_size[key], len(write.by), len(write.default))
                     total += largest_size[key]
+                else:
+                    largest_size[key] = max([largest_size[key], *map(len, write.stored_values())])
         return total
 
     @cached_property

@@ -14,7 +14,8 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Hashable, Mapping
-from typing import TypeAlias
+
+import msgspec
 
 from replidict.errors import brief
 from replidict.fsm import commands as cmd
@@ -26,8 +27,16 @@ from replidict.fsm.size.growth import KeyGrowth, total_of
 from replidict.fsm.size.quotas import QUOTA_ROW, Account, QuotaRow, QuotaTable, accounts_in, key_in
 from replidict.runtime.long_work import keep_alive, with_keep_alive
 
-Eviction: TypeAlias = tuple[Account, dict[Hashable, Item], int, bool]
-"""An account, its victims, their size, and whether the quota is draining afterwards."""
+
+class Eviction(msgspec.Struct):
+    """The keys to evict from one quota."""
+
+    account: Account
+    victims: dict[Hashable, Item]
+    size: int
+    """The total size of the victims, in bytes."""
+    is_draining: bool
+    """Whether later `Tick` entries must evict more keys."""
 
 
 class OverQuota(Exception):
@@ -100,8 +109,10 @@ class Evictor:
             keys.coordination.draining.discard(op.prefix)
             self._replace_account(op.prefix, new_account)
 
-        if keys.quotas and (account := keys.quotas.account_of(op.prefix)):  # after a removal, the enclosing quota
-            self._shrink(keys.quotas, account)
+        if keys.quotas:
+            account = keys.quotas.account_of(op.prefix)  # after a removal, this is the enclosing quota
+            if account is not None:
+                self._shrink(keys.quotas, account)
         if op.max_bytes is None:
             # Delete the quota's row last, so that a replay that stops just before the eviction still has the quota.
             keys.set_row(QUOTA_ROW + op.prefix, None)
@@ -118,7 +129,7 @@ class Evictor:
         """Evict keys until a quota is met, as far as the budget allows. If that is not enough, mark it as draining."""
         excess = min(account.used_bytes - account.row.max_bytes, account.evictable_bytes)
         victims, freed = self._choose_victims(table, account, excess, spared=(), written=0)
-        self.evict([(account, victims, freed, freed < excess)], self._keys.revision)
+        self.evict([Eviction(account, victims, freed, is_draining=freed < excess)], self._keys.revision)
         self._keys.show_evictions()
 
     def plan(self, table: QuotaTable, growth: KeyGrowth, access: Access | None) -> list[Eviction]:
@@ -131,11 +142,12 @@ class Evictor:
             return [eviction] if eviction else []
         evictions = []
         for account, keys in table.split(growth).items():
-            if account:  # None stands for the keys without a quota
-                has_all_keys = keys is growth  # `split` returns its argument if one account has all the keys
-                account_growth = growth if has_all_keys else {key: growth[key] for key in with_keep_alive(keys)}
-                if eviction := self._make_room(table, account, account_growth, access):
-                    evictions.append(eviction)
+            if account is None:
+                continue  # these keys have no quota
+            has_all_keys = keys is growth  # `split` returns its argument if one account has all the keys
+            account_growth = growth if has_all_keys else {key: growth[key] for key in with_keep_alive(keys)}
+            if eviction := self._make_room(table, account, account_growth, access):
+                evictions.append(eviction)
         return evictions
 
     def _make_room(
@@ -158,11 +170,11 @@ class Evictor:
             needed = min(added_bytes, excess) if row.is_draining else excess
             victims, freed = self._choose_victims(table, account, needed, growth, len(growth))
             if freed >= excess:
-                return account, victims, freed, False  # not draining
+                return Eviction(account, victims, freed, is_draining=False)
             # `Tick` entries must evict the rest. Check that they can, without touching the operation's own keys.
             _, own_evictable_bytes, _ = table.measure(growth, self._keys.items)
             if excess <= account.evictable_bytes - own_evictable_bytes:
-                return account, victims, freed, True  # draining
+                return Eviction(account, victims, freed, is_draining=True)
         if added_bytes > ttl_bytes:
             raise OverQuota(_why_refused(account, added_bytes, access, may_evict))
         return None
@@ -194,18 +206,20 @@ class Evictor:
         """Remove the victims from the map and from their accounts, and store the quotas' rows. The evictions belong to
         the current operation's revision. If the revision is still `revision_before`, it is increased for them."""
         keys = self._keys
-        for account, victims, size, is_draining in evictions:
+        for eviction in evictions:
+            account = eviction.account
+            victims = eviction.victims
             if victims:
                 if keys.revision == revision_before:
                     keys.revision += 1
-                account.used_bytes -= size
-                account.evictable_bytes -= size
+                account.used_bytes -= eviction.size
+                account.evictable_bytes -= eviction.size
                 account.evictable.remove_all([*victims.values()])
-                keys.evict(victims, size)
+                keys.evict(victims, eviction.size)
             row = account.row
             row.evicted += len(victims)
-            if row.is_draining != is_draining:
-                row.is_draining = is_draining
+            if row.is_draining != eviction.is_draining:
+                row.is_draining = eviction.is_draining
                 keys.coordination.draining ^= {account.prefix}  # add or remove the prefix
             keys.set_row(QUOTA_ROW + account.prefix, cmd.encode(row))
 

@@ -126,23 +126,29 @@ class Growth:
                 for key, (encoded, value) in zip(with_keep_alive(canonical_keys(op.named_keys())), items, strict=True):
                     self._store(key, encoded, value, expires=False)
             case cmd.Increment():
-                key = canonical_key(op.key)
-                item = self._keys.items[key] if self._planned_cost(key) else None
-                total = incremented(op, None if item is None else item.value)
-                if isinstance(total, bytes):  # otherwise the increment fails
-                    is_new_with_ttl = item is None and op.needs_time()
-                    self._store(key, op.key, total, expires=True if is_new_with_ttl else None)
+                self._increment(op)
             case cmd.Expire():
                 if op.ttl_ms is not None:
-                    key = canonical_key(op.key)
-                    if cost := self._planned_cost(key):
-                        self._planned[key] = cost._replace(expires=True)
+                    self._give_ttl(canonical_key(op.key))
             case cmd.Append() | cmd.PutJob():
                 self._add_entry(op, most_removed=None)
             case cmd.Transact():
                 self._transact(op)
             case _:
                 assert type(op) in ADD_NOTHING, f"the growth of {type(op).__name__} is unknown"
+
+    def _increment(self, op: cmd.Increment) -> None:
+        key = canonical_key(op.key)
+        old_value = self._keys.items[key].value if self._planned_cost(key) else None
+        total = incremented(op, old_value)
+        if not isinstance(total, bytes):
+            return  # the increment fails
+        is_new_with_ttl = old_value is None and op.needs_time()
+        self._store(key, op.key, total, expires=True if is_new_with_ttl else None)
+
+    def _give_ttl(self, key: Hashable) -> None:
+        if cost := self._planned_cost(key):  # otherwise the key is absent
+            self._planned[key] = cost._replace(expires=True)
 
     def _transact(self, op: cmd.Transact) -> None:
         """Record the changes of a transaction: first those to ordinary keys, and then its jobs and stream entries."""
@@ -165,15 +171,18 @@ class Growth:
             if isinstance(write, cmd.Enqueue):
                 removed_count = self._add_entry(write.operation, removals_left + 1)
                 removals_left -= max(removed_count - 1, 0)
-                continue
-            # An `ImportJob` turns a key that the transaction stores into a job, unless it is one already.
-            key = key_of(write.prefix, write.number)
-            item = self._keys.items.get(key)
-            cost = self._planned.get(key)
-            # `cost` is None if the transaction doesn't store the key.
-            if cost and (item is None or item.position not in self._queues.jobs):
-                job_bytes = JOB_BYTES + text_bytes(write.unique) + text_bytes(write.error)
-                self._planned[key] = cost._replace(key=self._weigh_key(key, encode_key(key)) + job_bytes)
+            else:
+                self._import_job(write)
+
+    def _import_job(self, op: cmd.ImportJob) -> None:
+        """Record that a key which the transaction stores becomes a job, unless it is one already."""
+        key = key_of(op.prefix, op.number)
+        cost = self._planned.get(key)  # None if the transaction doesn't store the key
+        item = self._keys.items.get(key)
+        is_job = item is not None and item.position in self._queues.jobs
+        if cost and not is_job:
+            job_bytes = JOB_BYTES + text_bytes(op.unique) + text_bytes(op.error)
+            self._planned[key] = cost._replace(key=self._weigh_key(key, encode_key(key)) + job_bytes)
 
     def _add_entry(self, op: cmd.Append | cmd.PutJob, most_removed: int | None) -> int:
         """Record the size of a new job or stream entry. If the stream then has more than `op.keep` entries, also record

@@ -200,7 +200,10 @@ class QuotaTable:
         expiring = self._expiring
         jobs = self._jobs
         for key in with_keep_alive(keys):
-            if type(key) is not str or (item := items.get(key)) is None:
+            if type(key) is not str:
+                continue
+            item = items.get(key)
+            if item is None:
                 continue
             weight = weigh_key(item.stored_key) + len(item.value)  # as in `weigh`, without the time for a call
             expiry = expiring.get(item.position) if expiring else None

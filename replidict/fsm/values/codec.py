@@ -386,9 +386,8 @@ def _to_msgpack_types(value: Any, most: int) -> Any:
                 elif kind in _CONTAINERS:
                     if len(stack) > MAX_DEPTH:
                         raise _Refused(_TOO_DEEP)
-                    stack.append(
-                        _PartlyEncoded(kind, tuple(chain.from_iterable(part.items()) if kind is dict else part))
-                    )
+                    inner_parts = tuple(chain.from_iterable(part.items()) if kind is dict else part)
+                    stack.append(_PartlyEncoded(kind, inner_parts))
                     break  # convert the inner container first
                 else:
                     leaf = _convert_leaf(part, kind)
@@ -544,10 +543,11 @@ def _why_not(kind: type) -> str:
         return f"{_name(kind)} is an Enum; store its `.value`{_WITH_TYPE}"
     for base in (bool, int, float, str, bytes, *_LEAVES, *_CONTAINERS):
         if issubclass(kind, base):
+            for_named_tuple = _WITH_TYPE if hasattr(kind, "_fields") else ""
             return (
                 f"{_name(kind)} is a subclass of {_name(base)}, and would come back as another type; "
-                f"convert it to {_name(base)} before storing it and back after reading it"
-            ) + (_WITH_TYPE if hasattr(kind, "_fields") else "")
+                f"convert it to {_name(base)} before storing it and back after reading it{for_named_tuple}"
+            )
     return f"{_name(kind)} is not among the supported types: {_INSTEAD}"
 
 

@@ -107,11 +107,9 @@ def canonical_keys(keys: Iterable[bytes]) -> list[Hashable]:
     except (_NeedsSlowPath, RecursionError, *MALFORMED):
         reraise_signal()
         decoded = [None]  # not a str, so the slow path below is taken
-    return (
-        decoded
-        if _TEXT.issuperset(map(type, decoded))
-        else list(map(canonical_key, with_keep_alive_by_size(encoded_keys)))
-    )
+    if _TEXT.issuperset(map(type, decoded)):
+        return decoded
+    return list(map(canonical_key, with_keep_alive_by_size(encoded_keys)))
 
 
 _TEXT: Final = frozenset({str})
@@ -151,8 +149,10 @@ def find_key(key: object) -> bytes | None:
 def _to_supported_types(key: Any) -> Any:
     """Convert a key to an equal one of the types that the codec supports, such as an `IntEnum` to an int. Any other key
     is returned as it is."""
-    if isinstance(key, tuple | frozenset):
-        return (tuple if isinstance(key, tuple) else frozenset)(map(_to_supported_types, key))
+    if isinstance(key, tuple):
+        return tuple(map(_to_supported_types, key))
+    if isinstance(key, frozenset):
+        return frozenset(map(_to_supported_types, key))
     if isinstance(key, str):
         return str.__str__(key)  # unlike `str(key)`, this ignores a subclass's own `__str__`
     if isinstance(key, bytes):
@@ -408,12 +408,17 @@ def _number(value: float | Decimal) -> bytes:
         value = int(value)
     if -(2**63) <= value < 2**64:
         return _pack(int(value))
+    digits, zeros = _strip_zeros(abs(value))  # so that the result is the same as for an equal `Decimal`
+    return _scaled(value < 0, digits, zeros)
 
-    # Strip the trailing zeros, many at a time, so that the result is the same as for an equal `Decimal`.
-    digits = abs(value)
+
+def _strip_zeros(digits: int) -> tuple[int, int]:
+    """Return a positive number without its trailing decimal zeros, and how many there were."""
+    if digits % 10:
+        return digits, 0
     zeros = 0
     # `step` is how many zeros to try at once. It begins as a power of two above the number of decimal digits.
-    step = 0 if digits % 10 else 1 << (digits.bit_length() // 3).bit_length()
+    step = 1 << (digits.bit_length() // 3).bit_length()
     while step:
         shorter, rest = divmod(digits, 10**step)
         if rest:
@@ -421,7 +426,7 @@ def _number(value: float | Decimal) -> bytes:
         else:
             digits = shorter
             zeros += step
-    return _scaled(value < 0, digits, zeros)
+    return digits, zeros
 
 
 def _decimal(value: Decimal) -> bytes:
