@@ -394,14 +394,15 @@ class BlindWrite:
         core = d._core
         key_of = core.keyspace.encode
         encode = core.codec.encode
-        writes: list[cmd.Write] = [
-            cmd.Increment(key_of(key), encode(by), encode(0)) for key, by in self.increments.items()
-        ]
+        writes: list[cmd.Write] = []
+        for key, by in self.increments.items():
+            writes.append(cmd.Increment(key_of(key), encode(by), default=encode(0)))
         for key, (value, ttl) in self.values.items():
             put = cmd.Put(key_of(key), encode(value, key))
             writes.append(put if ttl is None else cmd.Expiring(put, milliseconds(ttl), None))
         checks = [(key_of(key), revision) for key, revision in self.expected.items()]
-        result = core.run(Waiter.write, _prepared(cmd.Transact(checks, writes)), core.timeout)
+        prepared = _prepared(cmd.Transact(checks, writes))
+        result = core.run(Waiter.write, prepared, core.timeout)
         if isinstance(result, bytes):  # the key that could not be incremented
             raise TypeError(f"{core.keyspace.decode(result)!r} should be a counter, but has another value: delete it")
         # After a conflict, the result is a list of keys.

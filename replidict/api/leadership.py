@@ -145,18 +145,8 @@ class Leadership(Unpicklable):
         """Acquire the lock and run the work, repeatedly, until the work finishes or this candidate is stopped."""
         pause = 0.0
         while not self._stopping.is_set:
-            try:
-                held = self._waiter.run(acquire(self._waiter, self._core, self._spec, seconds=None))
-            except ClosedError:
-                return
-            except ReplidictError as error:
-                if self._copy.failure is None:  # otherwise the whole dict has stopped
-                    self.error = error
-                    logger.exception(
-                        "run_as_leader(%r) has stopped, because the lock can't be requested", self._spec.name
-                    )
-                return
-            if held is None:  # `stop` has ended the wait
+            held = self._acquire()
+            if held is None:
                 return
             began = self._copy.clock()
             result = self._lead(held)
@@ -164,6 +154,18 @@ class Leadership(Unpicklable):
                 return
             pause = next_pause(pause, self._copy.clock() - began) if result is WorkResult.FAILED else 0.0
             self._stopping.wait(pause * self._copy.consensus.rng.uniform(1, 2))
+
+    def _acquire(self) -> Held | None:
+        """Wait for the lock. Returns None if `stop` has ended the wait, or if the lock can't be requested."""
+        try:
+            return self._waiter.run(acquire(self._waiter, self._core, self._spec, seconds=None))
+        except ClosedError:
+            return None
+        except ReplidictError as error:
+            if self._copy.failure is None:  # otherwise the whole dict has stopped
+                self.error = error
+                logger.exception("run_as_leader(%r) has stopped, because the lock can't be requested", self._spec.name)
+            return None
 
     def _lead(self, held: Held) -> WorkResult:
         """Run `work` once, and release the lock."""

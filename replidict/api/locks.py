@@ -26,7 +26,7 @@ from replidict.errors import (
 from replidict.fsm.locks import EXCLUSIVE
 from replidict.local_copy.calls import NOTHING, rounded, why_unanswered
 from replidict.local_copy.dict_copy import DictCopy
-from replidict.local_copy.locks import ASKED, HELD, OVER, WAITING, LockRequest, LockSpec, Spec, infos_of
+from replidict.local_copy.locks import ASKED, HELD, OVER, WAITING, LockRequest, LockSpec, RequestState, Spec, infos_of
 from replidict.local_copy.proposals import result_of
 from replidict.local_copy.waiting import ANSWER_TIME, Pending, Steps, Waiter
 from replidict.messages.queries import Holders
@@ -227,7 +227,8 @@ def release(waiter: Waiter, held: Held, seconds: float) -> Steps[None]:
         # By now, the release has been retried and applied. If the node stopped first, the lock expires with its lease.
         return
     # Another write of this process may have released the lock first, for instance one from a signal handler.
-    if was_held is not True and not any(each.result is True for each in request.releases):
+    is_released_by_this_process = was_held is True or any(each.result is True for each in request.releases)
+    if not is_released_by_this_process:
         loss = waiter.copy.leases.recent_loss()
         raise LockLost(f"the lock {held.name!r} was lost: the cluster had already released it{loss}")
 
@@ -276,11 +277,7 @@ def acquire(
             elif not request.write.sent:
                 copy.proposals.flush()
             queued_request = None  # a retry needs a new request
-            while (state := request.state) is ASKED or state is WAITING:
-                seconds_left = None if deadline is None else max(deadline - copy.clock(), 0.0)
-                is_woken = yield seconds_left
-                if not is_woken:
-                    break
+            state = yield from _await_decision(copy, request, deadline)
             if state is HELD:
                 return Held(copy, request, core)
             if state is not OVER:  # refused, or timed out
@@ -294,6 +291,17 @@ def acquire(
         except BaseException:
             copy.locks.withdraw(request)
             raise
+
+
+def _await_decision(copy: DictCopy, request: LockRequest, deadline: float | None) -> Steps[RequestState]:
+    """Wait until a request is granted, refused or over, and return its state. After a timeout, that is still `ASKED` or
+    `WAITING`."""
+    while (state := request.state) is ASKED or state is WAITING:
+        seconds_left = None if deadline is None else max(deadline - copy.clock(), 0.0)
+        is_woken = yield seconds_left
+        if not is_woken:
+            break
+    return state
 
 
 def _log_unanswered(copy: DictCopy, name: str, seconds: float, wait: bool) -> None:
@@ -350,17 +358,14 @@ def not_obtained(waiter: Waiter, name: str, seconds: float, method: str = "acqui
     """Return the error for a `with` block whose lock was not acquired in time. It names up to three holders, and
     suggests a longer timeout for `method`."""
     copy = waiter.copy
-    tickets = []
+    holder_texts = []
     with suppress(ReplidictError):
         if copy.status().leader is not None:  # otherwise, this information may be outdated
-            holders = (yield from asking(waiter, Holders(name), min(seconds, ANSWER_TIME))).holders
-            tickets = [ticket for _, ticket, _ in holders[:3]]
-    holder_texts = []
-    for ticket in tickets:
-        note = " (this process)" if ticket.holder == copy.locks.holder else ""
-        holder_texts.append(f"{ticket.holder}{note} {ticket.info}".strip())
-    held_by = "; ".join(holder_texts)
-    if held_by:
+            answer = yield from asking(waiter, Holders(name), min(seconds, ANSWER_TIME))
+            for _, ticket, _ in answer.holders[:3]:
+                note = " (this process)" if ticket.holder == copy.locks.holder else ""
+                holder_texts.append(f"{ticket.holder}{note} {ticket.info}".strip())
+    if held_by := "; ".join(holder_texts):
         why = f"it is held by {held_by}. Try again, or wait longer with {method}(timeout=...)"
     else:
         why = why_unanswered(copy, seconds)

@@ -273,17 +273,25 @@ class BaseJob(Unpicklable, Generic[V]):
         - If it is still open, this method is called again when it has committed or failed.
         """
         transaction = self._transaction
-        # After a call of `give_back` or `fail`, don't remove the job, whatever that call's outcome.
-        failed = error is not None or (transaction is None and self._request.sent in (GIVEN_BACK, FAILED))
-        if transaction is not None and not transaction.over and not failed:
+        if error is not None:
+            self._abandon(error)
+        elif transaction is None:
+            if self._request.sent not in (GIVEN_BACK, FAILED):
+                return self._request.attempt is RUNNING
+            self._abandon(None)  # `give_back` or `fail` was called, so never remove the job, whatever the outcome
+        elif not transaction.over:
             transaction.afterwards.insert(0, lambda: self._leave(None))  # runs last
-        elif failed or (transaction is not None and self._has_job):
-            if self._has_job:
-                self._request.note_ended(GIVEN_BACK)
-                if error is not None or transaction is not None:
-                    self._note_failure(self._commit_error if error is None else error)
-            withdraw(self._held)
-        return not failed and self._request.attempt is RUNNING and transaction is None
+        elif self._has_job:  # the transaction has failed
+            self._abandon(self._commit_error)
+        return False
+
+    def _abandon(self, reason: str | BaseException | None) -> None:
+        """Give the job back without waiting. `reason`, if any, becomes the job's error."""
+        if self._has_job:
+            self._request.note_ended(GIVEN_BACK)
+            if reason is not None:
+                self._note_failure(reason)
+        withdraw(self._held)
 
     def _check(self) -> None:
         """Raise `LeaseLost` if the job was lost."""
@@ -329,15 +337,16 @@ class BaseJob(Unpicklable, Generic[V]):
         copy = self._core.copy
         request = self._request
         final_state = ending.state
-        if request.attempt is not RUNNING or not (self._has_job or self.lost.is_set()):
+        is_held_or_lost = request.attempt is RUNNING and (self._has_job or self.lost.is_set())
+        if not is_held_or_lost:  # this worker has already ended it
             self._check_ended(final_state)
             return
-        self._check()
+        self._check()  # raises if it was lost
         earlier_ending = request.sent  # how an earlier call tried to end the job, if one did
         operation = request.ending(ending)
+        size = 64 if ending.error is None else ERROR_MAX
         request.note_sent(final_state)
         try:
-            size = 64 if ending.error is None else ERROR_MAX
             result = yield from waiter.write(Prepared(operation, size), seconds or self._core.timeout)
         except LeaseLost:
             result = None

@@ -101,7 +101,8 @@ class _Keeper:
             self._latest_put = put
             # Drop the callers that have timed out, except those of the write in flight, which are counted by position.
             in_flight = self._updates_in_flight if self._writing else 0
-            self._updates[in_flight:] = [*(each for each in self._updates[in_flight:] if not each.abandoned), update]
+            still_waiting = [each for each in self._updates[in_flight:] if not each.abandoned]
+            self._updates[in_flight:] = [*still_waiting, update]
             self._advance()
 
         def fail_if_stopped() -> None:
@@ -133,25 +134,28 @@ class _Keeper:
             self._finish(error)
 
     def _advance(self) -> None:
-        """Request a lease or write the key, if that is needed and possible."""
-        lease = self._lease
+        """Take the next step towards storing the latest value. An error is passed to all callers that are waiting."""
         try:
             if self.closed:
                 if self._unpin is not None:
                     self._unpin()
                 raise LeaseLost(f"the registration of {self._name} is closed")
-            if self._writing or self._latest_put is None:
-                return
-            if lease is None or lease.why:  # `why` is set once the lease has ended
-                self._request_lease()
-            elif not self._copy.leases.remaining(lease):  # it has not been granted or renewed yet
-                return
-            elif self._updates or self._stored_lease is not lease:
-                self._write(self._latest_put, lease)
-            elif self._has_vanished_after_takeover(lease):
-                self._write(self._latest_put, lease, if_absent=True)
+            if self._latest_put is not None and not self._writing:
+                self._keep_stored(self._latest_put)
         except ReplidictError as error:
             self._finish(error)
+
+    def _keep_stored(self, put: Prepared) -> None:
+        """Request a lease or write the key, if that is needed and possible."""
+        lease = self._lease
+        if lease is None or lease.why:  # `why` is set once the lease has ended
+            self._request_lease()
+        elif not self._copy.leases.remaining(lease):  # it has not been granted or renewed yet
+            return
+        elif self._updates or self._stored_lease is not lease:  # the value or the lease is new
+            self._write(put, lease)
+        elif self._has_vanished_after_takeover(lease):
+            self._write(put, lease, if_absent=True)
 
     def _has_vanished_after_takeover(self, lease: HeldLease) -> bool:
         """Whether somebody else had overwritten the key, and it has since disappeared. It must then be added again. A

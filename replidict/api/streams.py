@@ -138,19 +138,15 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
     def _check_not_destroyed(self) -> None:
         """Raise `HistoryLost` if the stream has been destroyed since this reader last saw it. Its numbers then start at
         1 again, and the new entries must not be mistaken for the old stream's."""
-        previous = self._last_series
         series = self._series()
-        # In one stream, the last number never decreases. `since` identifies the stream, or is 0 if it is not set yet.
-        is_same_stream = previous and series and series.last >= previous.last and previous.since in (0, series.since)
-        if previous is None or not previous.last or is_same_stream:  # an empty stream had nothing to lose
-            self._last_series = series
-            return
-        raise HistoryLost(
-            f"the stream {self.prefix!r} was destroyed, and its numbers start at 1 again: continue with "
-            "follow(after=0)",
-            self._oldest(),
-            self._last(),
-        )
+        if _was_destroyed(self._last_series, series):
+            raise HistoryLost(
+                f"the stream {self.prefix!r} was destroyed, and its numbers start at 1 again: continue with "
+                "follow(after=0)",
+                self._oldest(),
+                self._last(),
+            )
+        self._last_series = series
 
     def _next(self) -> Entry[V] | None:
         """Return the entry after `position` and advance, or return None if it has not been appended yet."""
@@ -307,6 +303,15 @@ class RemoteEntryReader(EntryReader[V]):
     @override
     def wait(self, seconds: float | None) -> Steps[bool]:
         return super().wait(seconds) if self._pending_read is None else wait_for_node(self._copy, seconds)
+
+
+def _was_destroyed(before: Series | None, now: Series | None) -> bool:
+    """Whether a stream with entries was destroyed between these two readings of its counter."""
+    if before is None or not before.last:
+        return False  # an empty stream had nothing to lose
+    if now is None or now.last < before.last:  # in one stream, the last number never decreases
+        return True
+    return before.since not in (0, now.since)  # `since` identifies the stream, or is 0 if it is not set yet
 
 
 def _by_key(rows: Iterable[Row]) -> dict[str, Item]:

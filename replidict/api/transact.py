@@ -175,13 +175,8 @@ class Body:
         self.leave()
         if self._assignments is not None:
             self._assignments.end_run()
-        # A body that also uses the transaction may bypass it on purpose, for instance to provoke a conflict in a test.
-        if self._wrote_to_dict and error is None and not (self._reads.has_read or self.state.has_writes):
-            warn_caller(
-                "the body of this transaction wrote to the dict itself and never used the transaction, so each write "
-                "took effect at once and on its own. In the body of `with d.transaction() as t:` or of transact(), use "
-                "t instead of d, and t.sub(...) instead of a sub-dict"
-            )
+        if self._wrote_to_dict and error is None:
+            self._warn_if_unused()
         # `GeneratorExit` does not come from the body: the unfinished context manager was garbage-collected.
         if error is not None and not isinstance(error, GeneratorExit):
             self.state.end()
@@ -194,6 +189,16 @@ class Body:
         if is_due_to_stale_data:
             self.error = error
         return is_due_to_stale_data
+
+    def _warn_if_unused(self) -> None:
+        """Warn of a body that has only written to the dict itself. One that also uses the transaction may bypass it on
+        purpose, for instance to provoke a conflict in a test."""
+        if not self._reads.has_read and not self.state.has_writes:
+            warn_caller(
+                "the body of this transaction wrote to the dict itself and never used the transaction, so each write "
+                "took effect at once and on its own. In the body of `with d.transaction() as t:` or of transact(), use "
+                "t instead of d, and t.sub(...) instead of a sub-dict"
+            )
 
 
 def _is_changed(error: BaseException) -> bool:
@@ -270,14 +275,21 @@ class Attempts:
         """
         if self._runs > 1 and self.is_late():
             raise conflict(self._conflict)
-        if self._copy.lock_names and self._runs != self._max_attempts and (turns := self._get_turns()) is not None:
-            locked_keys = turns.locked(state.reads.keys)
-            prefix_locks = turns.locked_prefixes(state.written())
-            turns.wanted.update(prefix_locks)  # the next attempt waits for these locks
-            if locked_keys is not None or prefix_locks:
-                raise conflict(locked_keys or [])
+        if self._copy.lock_names and self._runs != self._max_attempts:
+            self._give_way(state)
         if self._turns is not None:
             self._turns.before_writes()  # may release this call's own locks, in the same batch as the writes
+
+    def _give_way(self, state: TransactionState) -> None:
+        """Raise `TransactionConflict` if others have locked a key that was read, or a prefix that is written to."""
+        turns = self._get_turns()
+        if turns is None:
+            return
+        locked_keys = turns.locked(state.reads.keys)
+        prefix_locks = turns.locked_prefixes(state.written())
+        turns.wanted.update(prefix_locks)  # the next attempt waits for these locks
+        if locked_keys is not None or prefix_locks:
+            raise conflict(locked_keys or [])
 
     def again(self, keys: Sequence[Hashable], body: Body) -> Steps[None]:
         """After a conflict, wait until the body may run again. `keys` are the keys in conflict. If there are none, the
@@ -300,7 +312,9 @@ class Attempts:
         self._conflict = keys
         if turns is None or not turns.wanted:
             yield pause
-        elif not (yield from turns.take()):  # the locks were not granted, so continue without any
+            return
+        has_locks = yield from turns.take()
+        if not has_locks:  # continue without any
             self._takes_turns = False
             turns.leave()
             self._turns = None

@@ -83,8 +83,9 @@ class OwnListing(dict[Any, Any]):
     may_have_records = True
     """False if it is known to have no record of a schedule, which a view with a type would leave out."""
 
-    def put(self, key: Hashable, own: KeyWrites) -> None:
-        """Apply the writes to a key."""
+    def put(self, prefix: str, full_key: Any, own: KeyWrites) -> None:
+        """Apply the writes to a key. `prefix` is that of this listing."""
+        key = full_key.removeprefix(prefix) if prefix else full_key  # without a prefix, it need not be a str
         if own.value is None or own.moved:
             self.pop(key, None)
         if own.value is not None:
@@ -138,7 +139,7 @@ class OwnWrites(dict[Hashable, KeyWrites]):
             self._sort_in(self._sorted, key)
         if self._listings is not None:
             for prefix in self._listings.prefixes_of(key):
-                self._listings[prefix].put(key.removeprefix(prefix) if prefix else key, own)
+                self._listings[prefix].put(prefix, key, own)
 
     def _sorted_keys(self) -> SortedDict[str, int]:
         if self._sorted is None:
@@ -183,14 +184,19 @@ class OwnWrites(dict[Hashable, KeyWrites]):
             self._listings = ByPrefix()
         if prefix in self._listings:
             return self._listings[prefix]
-        written_keys: Iterable[Any] = self
-        if prefix and self:
-            under_prefix = self.page(KeyRange(prefix), limit=None, reverse=False)
-            written_keys = sorted(under_prefix, key=self._sorted_keys().__getitem__)  # in insertion order
+        written_keys = self._keys_under(prefix)
         listing = OwnListing(keyspace.own_part(base).items())
         for key in written_keys:
-            listing.put(key.removeprefix(prefix) if prefix else key, self[key])
+            listing.put(prefix, key, self[key])
         return self._listings.add(prefix, listing)
+
+    def _keys_under(self, prefix: str) -> Iterable[Hashable]:
+        """Return the written keys that begin with a prefix, in insertion order."""
+        if not prefix or not self:
+            return self.keys()  # this needs no sorting
+        keys = self.page(KeyRange(prefix), limit=None, reverse=False)
+        insertion_numbers = self._sorted_keys()
+        return sorted(keys, key=insertion_numbers.__getitem__)
 
 
 def _with_key_of(earlier: OwnWrite, operation: cmd.Put | cmd.Expiring) -> cmd.Put | cmd.Expiring:

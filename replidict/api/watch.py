@@ -233,22 +233,26 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         """The revision and the items of a snapshot that `take` has not returned yet, or None."""
         self._read_up_to = 0 if snapshot else None
         """The revision that the watch had reached before the pending snapshot, or None if no snapshot is pending."""
-        # Open the cursor. While a partial copy is loading, there is no revision to begin at, so use a placeholder.
-        if snapshot and self._copy.prefixes is not None and self._copy.is_loading:
+        self._open_cursor(after)
+
+    def _open_cursor(self, after: int | None) -> None:
+        """Open the cursor at the revision `after`, or else at the current one."""
+        # While a partial copy is loading, there is no revision to begin at, so use a placeholder.
+        if self._phase is _WatchPhase.SNAPSHOT and self._copy.prefixes is not None and self._copy.is_loading:
             self._phase = _WatchPhase.LOADED_COPY
-            self.cursor = Cursor(self._copy.history, interest, wake, self._copy.history.newest)
+            self.cursor = Cursor(self._copy.history, self._interest, self._wake, self._copy.history.newest)
             return
         if after is not None:
             self._check_if_ahead(after, lambda: self._copy.revision)
             try:
-                self.cursor = self._copy.cursor(interest, wake, after)
+                self.cursor = self._copy.cursor(self._interest, self._wake, after)
                 return
             except HistoryLost:
-                if not resync:
+                if not self._resync:
                     raise
                 self._phase = _WatchPhase.SNAPSHOT
                 self._read_up_to = after
-        self.cursor = self._copy.cursor(interest, wake)
+        self.cursor = self._copy.cursor(self._interest, self._wake)
 
     @property
     def wants_state(self) -> bool:
@@ -284,22 +288,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         batch: Found | None = None
         changes: Sequence[KeyChange] = ()
         if self._pending_snapshot is None and self._phase is _WatchPhase.CHANGES:
-            try:
-                if self._reached is not None:
-                    raise from_elsewhere(self.cursor.revision, self._reached, self.cursor.history)
-                batch = self.cursor.read()
-                while batch is not None and batch.changes:
-                    changes = self._visible_changes(batch.changes)
-                    if changes:
-                        break
-                    self.cursor.passed(batch)  # all its changes are hidden
-                    batch = self.cursor.read()
-            except HistoryLost:
-                if not self._resync:
-                    raise
-                self._phase = _WatchPhase.SNAPSHOT
-                self._reached = None
-        if self._pending_snapshot is not None:
+            batch, changes = self._read_batch()
+        if self._pending_snapshot is not None:  # the node's thread may have taken it meanwhile
             return self._snapshot(*self._pending_snapshot)
         if batch is None:
             return None
@@ -314,6 +304,23 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         self.cursor.passed(batch)
         return change
 
+    def _read_batch(self) -> tuple[Found | None, Sequence[KeyChange]]:
+        """Return the cursor's next batch, or None, and its visible changes. Skips batches with only hidden ones."""
+        batch = None
+        try:
+            if self._reached is not None:
+                raise from_elsewhere(self.cursor.revision, self._reached, self.cursor.history)
+            while (batch := self.cursor.read()) is not None and batch.changes:
+                if changes := self._visible_changes(batch.changes):
+                    return batch, changes
+                self.cursor.passed(batch)
+        except HistoryLost:
+            if not self._resync:
+                raise
+            self._phase = _WatchPhase.SNAPSHOT
+            self._reached = None
+        return batch, ()
+
     @override
     def wait(self, seconds: float | None) -> Steps[bool]:
         """Wait for the next change or, if a snapshot is needed, for the next step towards it. Returns False after a
@@ -322,20 +329,9 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             return (yield from super().wait(seconds))
         if in_node_thread():
             raise waits_for_itself(ReplidictError, "no snapshot was taken")
-        if (query := self._query) is not None:  # the snapshot is being fetched from the node
+        if (query := self._query) is not None:
             return (yield from self._wait_for_answer(query, seconds))
-        # Have the node's thread take the snapshot, unless a cancelled `wait` has already asked for that.
-        call = self._look_call or self.request_snapshot()
-        if not call.done():
-            is_woken = yield from self._wait_for_look(seconds)
-            if not is_woken:
-                return False
-        if call.done():
-            self._look_call = None
-            call.result()  # raises the error of that call, if any
-            if self._phase is _WatchPhase.LOADED_COPY:  # the copy is loaded now, so a real cursor can be opened
-                self._replace_placeholder()
-        return True
+        return (yield from self._wait_for_look(seconds))
 
     def _wait_for_answer(self, query: QueryRead, seconds: float | None) -> Steps[bool]:
         """Like `wait`, while the query for a snapshot is pending."""
@@ -348,13 +344,30 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         return is_woken
 
     def _wait_for_look(self, seconds: float | None) -> Steps[bool]:
+        """Like `wait`, but first have the node's thread call `look`, which takes the snapshot."""
+        call = self._look_call  # an earlier `wait` may have left it
+        if call is None:
+            call = self.request_snapshot()
+        if not call.done():
+            is_woken = yield from self._wait_for_node_thread(seconds)
+            if not is_woken:
+                return False
+        if call.done():  # otherwise something else has woken this reader
+            self._look_call = None
+            call.result()  # raises the error of that call, if any
+            if self._phase is _WatchPhase.LOADED_COPY:  # the copy is loaded now, so a real cursor can be opened
+                self._replace_placeholder()
+        return True
+
+    def _wait_for_node_thread(self, seconds: float | None) -> Steps[bool]:
         """Like `wait`, while `look` is pending. If no leader has confirmed the copy when the timeout ends, use the
         unconfirmed data, as any first read does."""
         if self._copy.is_readable:
             return (yield None)  # the node's thread answers promptly, so ignore the timeout
-        if (yield seconds):
-            return True
-        return self._copy.request_fallback() and (yield FALLBACK_TIME)
+        is_woken = yield seconds
+        if not is_woken and self._copy.request_fallback():
+            is_woken = yield FALLBACK_TIME
+        return is_woken
 
     def _replace_placeholder(self) -> None:
         placeholder = self.cursor
@@ -466,21 +479,27 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             return self._keyspace.peek(key) != item.value
         return self.cursor.history.has_changed(item.key, revision)
 
+    def _note_snapshot_read(self) -> None:
+        """Treat a snapshot like any other read of the watched keys."""
+        interest = self._interest
+        unconfirmed_reads = self._copy.unconfirmed_reads
+        # Data that no leader has confirmed may be stale. Record the read, so that later writes can be checked.
+        if self.shows_snapshots and unconfirmed_reads is not None:
+            if interest.encoded is None:
+                unconfirmed_reads.note_prefix(interest.prefix or "")
+            else:
+                unconfirmed_reads.note_key(canonical_key(interest.encoded))
+        if interest.key is None:  # the token's rights may have been unknown when the watch was opened
+            self._keyspace.warn_if_unreadable(interest.prefix or "")
+
     def _snapshot(self, revision: int, items: _SnapshotItems) -> Change[K, V] | None:
         """Decode the pending snapshot, and return it.
 
         A value that can't be decoded raises `DecodingError`. With `resync`, a new snapshot is then requested and, if
         the value has changed since, None is returned instead.
         """
+        self._note_snapshot_read()
         events = []
-        # Data that no leader has confirmed may be stale. Record the read, so that later writes can be checked.
-        if self.shows_snapshots and (reads := self._copy.unconfirmed_reads) is not None:
-            if self._interest.encoded is None:
-                reads.note_prefix(self._interest.prefix or "")
-            else:
-                reads.note_key(canonical_key(self._interest.encoded))
-        if self._interest.key is None:  # the token's rights may have been unknown when the watch was opened
-            self._keyspace.warn_if_unreadable(self._interest.prefix or "")
         for canonical, item in items:
             if not self._interest.covers(canonical):
                 continue
@@ -654,20 +673,25 @@ class Watch(BaseWatch[K, V], BlockingIterator[Change[K, V]]):
                 core.run(self._reader.start_now)
             else:
                 core.run(self._reader.check_start, core.timeout)
-            # If the data has not arrived by the deadline, `next` takes the snapshot.
-            deadline = core.copy.clock() + core.timeout
-            while self._reader.wants_state:  # a snapshot is still needed
-                try:
-                    core.copy.await_copy()
-                except ReadTimeout:
-                    if not core.copy.is_unconfirmed:  # if only a leader is missing, the local data can still be used
-                        raise
-                seconds_left = max(deadline - core.copy.clock(), 0.0)
-                if not self._waiter.run(self._reader.wait(seconds_left)):
-                    break
+            self._await_snapshot(core.timeout)
         except BaseException:
             self._reader.cursor.close()
             raise
+
+    def _await_snapshot(self, seconds: float) -> None:
+        """Wait for the first snapshot, if one is needed. If the data doesn't arrive in time, `next` takes it."""
+        copy = self._copy
+        deadline = copy.clock() + seconds
+        while self._reader.wants_state:
+            try:
+                copy.await_copy()
+            except ReadTimeout:
+                if not copy.is_unconfirmed:  # if only a leader is missing, the local data can still be used
+                    raise
+            seconds_left = max(deadline - copy.clock(), 0.0)
+            is_woken = self._waiter.run(self._reader.wait(seconds_left))
+            if not is_woken:
+                return
 
     def next(self, timeout: Seconds | None = None) -> Change[K, V] | None:
         """Wait for the next change.

@@ -26,7 +26,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
@@ -266,19 +266,9 @@ class BaseWorker(Unpicklable):
         pause = SHORTEST_PAUSE
         while True:
             try:
-                if not waiter.copy.is_readable:
-                    yield from waiter.until_readable(inf)
-                queued_request = None
-                # Use the request that was queued when the previous job ended, if there is one.
-                with suppress(IndexError):
-                    queued_request = slot.ahead.pop()
-                # Block without a timeout.
-                held = yield from self._queue._take(waiter, True, None, queued_request)
-                slot.held = held
-                if self._warned_at is not None:
-                    self._warned_at = None
-                    logger.info("the worker of %r gets jobs again", self._name)
-                if not self._stopping and (job := self._decode(slot, held)) is not None:
+                held = yield from self._wait_for_job(slot)
+                job = None if self._stopping else self._decode(slot, held)
+                if job is not None:
                     return job
                 withdraw(held)
             except (NotCommitted, TimeoutError, EncodingError) as error:
@@ -290,6 +280,21 @@ class BaseWorker(Unpicklable):
             slot.held = None
             if self._stopping:
                 return None
+
+    def _wait_for_job(self, slot: Slot) -> Steps[Held]:
+        """Wait without a timeout until the cluster has given the slot a job."""
+        waiter = slot.waiter
+        if not waiter.copy.is_readable:
+            yield from waiter.until_readable(inf)
+        queued_request = None
+        with suppress(IndexError):  # there is one only if it was queued when the previous job ended
+            queued_request = slot.ahead.pop()
+        held = yield from self._queue._take(waiter, True, None, queued_request)
+        slot.held = held
+        if self._warned_at is not None:
+            self._warned_at = None
+            logger.info("the worker of %r gets jobs again", self._name)
+        return held
 
     def _decode(self, slot: Slot, held: Held) -> Any:
         """Return the job that a slot has taken, or None if it can't be decoded and was given back."""
@@ -439,25 +444,28 @@ class BaseWorker(Unpicklable):
                 yield from self._drop_unused()
             else:
                 yield self._enforce_time_limit()
-        # The worker is stopping, so it takes no more jobs.
         for slot in self._slots:
             self._withdraw_next_request(slot)
         if running := sum(slot.held is not None for slot in self._slots):
-            logger.info(
-                "the worker of %r is stopping, and waits up to %g s for %s",
-                self._name,
-                self._grace,
-                counted(running, "job"),
-            )
-        # Wait for the running jobs. After Ctrl-C, give up once the cluster has had no leader for `ELECTION_TIME`.
+            jobs = counted(running, "job")
+            logger.info("the worker of %r is stopping, and waits up to %g s for %s", self._name, self._grace, jobs)
+        yield from self._grace_period()
+
+    def _grace_period(self) -> Steps[None]:
+        """Wait for the running jobs. After Ctrl-C, give up once the cluster has had no leader for `ELECTION_TIME`,
+        because the handlers may be waiting for it too."""
         copy = self._core.copy
         leader_seen_at = copy.clock()
-        for seconds_left in self._until(lambda: self._skips_grace or all(map(self._is_over, self._slots)), self._grace):
+        for seconds_left in self._until(self._may_end_grace, self._grace):
             if copy.has_leader or not self._is_interrupted:
                 leader_seen_at = copy.clock()
             elif copy.clock() >= leader_seen_at + ELECTION_TIME:
-                return  # the handlers may be waiting for the cluster too
-            yield min(seconds_left or 0.0, self._enforce_time_limit() or inf)
+                return
+            next_check = self._enforce_time_limit()
+            yield min(seconds_left, next_check or inf)
+
+    def _may_end_grace(self) -> bool:
+        return self._skips_grace or all(map(self._is_over, self._slots))
 
     def _is_over(self, slot: Slot) -> bool:
         """Whether the supervisor can stop waiting for a slot: it has ended or, after Ctrl-C, it only waits for a
@@ -552,7 +560,8 @@ class BaseWorker(Unpicklable):
         logger.info("the worker of %r has stopped", self._name)
         self._ended.set()
 
-    def _until(self, condition: Callable[[], bool], seconds: float) -> Steps[None]:
+    def _until(self, condition: Callable[[], bool], seconds: float) -> Generator[float, bool, None]:
+        """Wait for up to `seconds` until the condition holds. Like any `Steps`, this yields how long to sleep."""
         clock = self._core.copy.clock
         deadline = clock() + seconds
         while not condition() and (left := deadline - clock()) > 0:

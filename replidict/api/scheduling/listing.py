@@ -50,13 +50,20 @@ def page_without_records(codec: ValueCodec, read: Callable[[int | None], list[Ro
     A page with records is read again with a higher limit, so that it still shows one moment."""
     if codec.converter is None:
         return read(limit)
+    if limit is None:
+        return _visible_rows(codec, read(None))
     read_limit = limit
     while True:
         rows = read(read_limit)
-        visible_rows = [row for row in rows if FOLDER not in row[0] or not is_hidden(codec, row[0], row[1].value)]
-        if read_limit is None or limit is None or len(rows) < read_limit or len(visible_rows) >= limit:
+        visible_rows = _visible_rows(codec, rows)
+        is_last_page = len(rows) < read_limit
+        if is_last_page or len(visible_rows) >= limit:
             return visible_rows[:limit]
         read_limit = limit + 2 * (len(rows) - len(visible_rows))
+
+
+def _visible_rows(codec: ValueCodec, rows: list[Row]) -> list[Row]:
+    return [row for row in rows if FOLDER not in row[0] or not is_hidden(codec, row[0], row[1].value)]
 
 
 class TypedListing:
@@ -93,5 +100,9 @@ class TypedListing:
             queues = keyspace.ask(CountJobs(pack_text(keyspace.prefix), nested=True)).job_counts
             if count < KEYS_PER_QUERY * (len(queues) - 1):
                 return len(self.items(values=False))
-            possible_records = [pair for queue in queues for pair in keyspace.pairs(records_of(queue), None, None)[1]]
-        return max(count - sum(is_hidden(self._codec, key, item.value) for key, item in possible_records), 0)
+            possible_records = []
+            for queue in queues:
+                _, pairs = keyspace.pairs(records_of(queue), after=None, limit=None)
+                possible_records += pairs
+        record_count = sum(is_hidden(self._codec, key, item.value) for key, item in possible_records)
+        return max(count - record_count, 0)

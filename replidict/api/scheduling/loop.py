@@ -158,28 +158,32 @@ class ScheduleLoop:
         """Wait until a job must be put, and return its due time in the schedule's zone. Returns None if the schedule
         has ended."""
         if self._pause:
-            yield from self._sleep(self._pause, self._times.after(self._now()))
+            yield from self._sleep_after_error()
         while not self._has_ended:
             try:
-                decision = yield from self._read(waiter, linearizable=not self._has_caught_up)
-                if decision.changes_record:  # the copy may be stale, so check before acting on it
-                    decision = yield from self._read(waiter, linearizable=True)
-                    self._decision = decision
+                decision = yield from self._decide(waiter)
                 if decision.plan.due is not None:
                     return decision.plan.due.astimezone(self._times.zone)
                 if decision.changes_record:
                     yield from self._write(waiter, decision)
                 else:
-                    self._pause = 0.0
-                    self._last_error_kind = None
+                    self._note_success()
                     yield from self._sleep(READ_EVERY, decision.plan.next)
             except (ReplidictError, ValueError) as error:  # a rare cron expression may have no further time
                 self._note_error(error)
-                yield from self._sleep(self._pause, self._times.after(self._now()))
+                yield from self._sleep_after_error()
         if not self.stopping:
             level = logging.INFO if type(self._copy.failure) is ClosedError else logging.WARNING
             logger.log(level, "%s has ended: %s", self.label, self._copy.failure)
         return None
+
+    def _decide(self, waiter: Waiter) -> Steps[_Decision]:
+        """Plan what to do now. The copy may be stale, so a plan that writes is made again from a linearizable read."""
+        decision = yield from self._read(waiter, linearizable=not self._has_caught_up)
+        if decision.changes_record:
+            decision = yield from self._read(waiter, linearizable=True)
+            self._decision = decision  # for `put`
+        return decision
 
     def put(self, waiter: Waiter, value: bytes) -> Steps[None]:
         """Put the job that `until_due` has asked for, unless another process has done so."""
@@ -207,8 +211,15 @@ class ScheduleLoop:
         self._last_error_kind = type(error)
         self._back_off()
 
+    def _note_success(self) -> None:
+        self._pause = 0.0
+        self._last_error_kind = None
+
     def _back_off(self) -> None:
         self._pause = min(max(2 * self._pause, SHORTEST_PAUSE), LONGEST_PAUSE)
+
+    def _sleep_after_error(self) -> Steps[None]:
+        return self._sleep(self._pause, until=self._times.after(self._now()))
 
     def _sleep(self, seconds: float, until: datetime) -> Steps[None]:
         """Sleep for `seconds`, or until the wall clock shows `until`, whichever comes first."""
@@ -252,8 +263,7 @@ class ScheduleLoop:
         size = 4 * len(self._key) + len(data) + len(value or b"") + JOB_OVERHEAD
         transaction = cmd.Transact([(self._key, decision.revision)], writes)
         result = yield from waiter.write(Prepared(transaction, size), self._seconds)
-        self._pause = 0.0
-        self._last_error_kind = None
+        self._note_success()
         is_committed = isinstance(result, int)  # a revision, and not the list of keys in conflict
         if is_committed:
             self._planner.note(decision.plan.record)

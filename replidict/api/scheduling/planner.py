@@ -44,6 +44,13 @@ class Plan(NamedTuple):
     """The due time after that."""
 
 
+class _Gap(NamedTuple):
+    """The `skipped` period of a record."""
+
+    start: datetime
+    end: datetime
+
+
 class Planner:
     """Plans for one process that has a schedule open."""
 
@@ -76,31 +83,32 @@ class Planner:
             self.note(stored)
         if _is_wrong(self._since, now):
             self._since = now
-        record = self._last_record
-        last = None if record is None else record.last
-        skipped = None if record is None else record.skipped
-        # If the present is in the skipped period, `last` came from a clock that was ahead, and is ignored.
-        current_gap = skipped if skipped is not None and skipped[0] <= now < skipped[1] else None
-        last_handled = (last or EPOCH) if current_gap is None else current_gap[0]
-        handled_until = max(self._since, last_handled)  # no job is put for a time up to this one
+        # Without a record, begin with one that is overdue, so that it gets written.
+        record = self._last_record or ScheduleRecord(times.text, self._since, next=EPOCH)
+
+        gap = _gap_at(record, now)
+        last_handled = gap.start if gap else record.last
+        handled_until = max(self._since, last_handled or EPOCH)  # no job is put for a time up to this one
         due = times.latest(handled_until, now) if may_put else None
+        if due is not None:
+            record = self._with_job(record, due, gap)
 
-        # Record the job that is due, if there is one.
-        if due is not None and current_gap is not None:
-            skipped = due, current_gap[1]  # progress is recorded by shortening the period
-        elif due is not None:
-            has_skipped_times = times.after(last or EPOCH) < due - SKEW
-            if has_skipped_times:
-                skipped = last or EPOCH, due - SKEW
-            last = due
-
-        # Find the due time after that.
         next_due = times.after(due or handled_until)
-        if current_gap is not None and last is not None and next_due >= current_gap[1]:
-            next_due = times.after(last)  # the period is used up
-        if record is None or self._should_write_definition(record, now, handled_until, due):
-            return Plan(ScheduleRecord(times.text, self._since, next_due, last, skipped), due, next_due)
-        return Plan(replace(record, last=last, skipped=skipped), due, next_due)
+        if gap and record.last and next_due >= gap.end:  # the gap is used up
+            next_due = times.after(record.last)
+        if self._should_write_definition(record, now, handled_until, due):
+            record = replace(record, when=times.text, since=self._since, next=next_due)
+        return Plan(record, due, next_due)
+
+    def _with_job(self, record: ScheduleRecord, due: datetime, gap: _Gap | None) -> ScheduleRecord:
+        """Return the record after the job for this due time has been put."""
+        if gap:
+            return replace(record, skipped=(due, gap.end))  # progress is recorded by shortening the gap
+        last = record.last or EPOCH
+        has_skipped_times = self._times.after(last) < due - SKEW
+        if has_skipped_times:
+            return replace(record, last=due, skipped=(last, due - SKEW))
+        return replace(record, last=due)
 
     def _notice_reset(self, stored: ScheduleRecord | None, now: datetime) -> None:
         """If a record from a wrong clock was removed, forget it instead of writing it back. The schedule then continues
@@ -118,6 +126,14 @@ class Planner:
         if record.when == self._times.text:
             return due is not None or record.next <= handled_until or _is_wrong(record.since, now)
         return not self._is_announced or record.next < now - ABANDONED
+
+
+def _gap_at(record: ScheduleRecord, now: datetime) -> _Gap | None:
+    """Return the skipped period if the present is in it. `last` then came from a clock that was ahead."""
+    if record.skipped is None:
+        return None
+    gap = _Gap(*record.skipped)
+    return gap if gap.start <= now < gap.end else None
 
 
 def _is_unset(stored: datetime, now: datetime) -> bool:

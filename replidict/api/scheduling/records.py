@@ -58,11 +58,14 @@ def records_of(prefix: str) -> str:
 def encode_record(record: ScheduleRecord, codec: Codec) -> bytes:
     """Encode a record with the program's codec, so that the program can still read and export all values of its dict.
     It is stored as a dict or, if the codec can't do that, as JSON. Raises `EncodingError` if it can do neither."""
-    plain = msgspec.to_builtins(record) | {"skipped": record.skipped and [each.isoformat() for each in record.skipped]}
+    plain = msgspec.to_builtins(record)
+    if record.skipped is not None:
+        plain["skipped"] = [each.isoformat() for each in record.skipped]
     as_json = msgspec.json.encode(plain)
     for form in (plain, as_json.decode(), as_json):
         with ignoring(Exception):  # a program's codec may raise anything
-            if _record_in(codec.decode(data := codec.encode(form))) == record:
+            data = codec.encode(form)
+            if _record_in(codec.decode(data)) == record:
                 return data
     raise EncodingError(
         "a schedule keeps its record in the dict, but this dict's codec= can store neither a dict, a str nor bytes. "
