@@ -148,7 +148,8 @@ def connect_without_copy(
     nodes: list[str] | LocalNode, timeout: float, protection: Protection
 ) -> ReplicatedDict[Any, Any]:
     """Connect to a cluster for a command that needs more than single requests."""
-    if isinstance(nodes := reachable(nodes, timeout, protection), LocalNode):
+    nodes = reachable(nodes, timeout, protection)
+    if isinstance(nodes, LocalNode):
         return nodes.open(timeout)
     with as_unreachable():
         return ReplicatedDict.connect(nodes, timeout=timeout, copy=False, **protection)
@@ -183,15 +184,20 @@ def _acquire(d: ReplicatedDict[Any, Any], named_lock: Lock, ttl: float, seconds:
             continue
         held = named_lock.held
         assert held is not None
-        # Wait for a recent renewal, or the command might be killed as soon as it has started.
-        while clock() > renewed_at(held) + START_BEFORE * ttl and not held.lost.wait(POLL_SECONDS):
-            pass
+        _wait_for_recent_renewal(held, ttl)
         if is_held(held):
             return held
         with suppress(LockLost):
             named_lock.release()
         if clock() > deadline:
             raise Failure(f"the lock {held.name!r} was lost before the command could start: use a longer --ttl", LOST)
+
+
+def _wait_for_recent_renewal(held: Held, ttl: float) -> None:
+    """Without one, the command might be killed as soon as it has started. Also returns if the lock is lost."""
+    while clock() > renewed_at(held) + START_BEFORE * ttl:
+        if held.lost.wait(POLL_SECONDS):
+            return
 
 
 def _fail_unless_free(d: ReplicatedDict[Any, Any], name: str) -> None:
@@ -221,7 +227,7 @@ def _run(group: ProcessGroup, command: Sequence[str], held: Held, ttl: float) ->
     with handling([signal.SIGCHLD, *(signal.Signals[name] for name in PASSED_ON)], signals.put):
         try:
             group.start(command, {"REPLIDICT_LOCK_TOKEN": str(held.token)}, renewed_at(held) + KILL_AT * ttl)
-            return _supervise(group, held, ttl, signals)
+            return _Supervisor(group, held, ttl, signals).run()
         except OSError as error:
             status = NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
             raise Failure(f"can't run {command[0]!r}: {error.strerror}", status) from error
@@ -231,56 +237,86 @@ def _run(group: ProcessGroup, command: Sequence[str], held: Held, ttl: float) ->
             raise Failure(f"the command under the lock {held.name!r} {error}", LOST) from error
 
 
-def _supervise(group: ProcessGroup, held: Held, ttl: float, signals: SimpleQueue[int]) -> int:
-    """Wait until the command and its descendants have ended, and return its exit status as a shell reports it.
+class _Supervisor:
+    """Watches over a running command: passes signals on, and terminates it if the lock is not renewed in time."""
 
-    Meanwhile, pass signals on, and terminate the command if the lock is not renewed in time.
-    """
-    if sys.platform == "win32":
-        raise NotImplementedError
-    was_terminated = False  # whether the command got SIGTERM because a renewal was late
-    was_told_to_stop = False  # whether this process has received a signal to stop
-    leftover_signals: Iterator[int] | None = None
-    last_seen_running = clock()
-    while True:
-        held.check()
-        # Look at the command, and move the time at which the watchdog kills it unless the lock is renewed again.
-        exit_status = group.poll()
-        group.follow_stop(partial(is_held, held))
-        last_renewal = renewed_at(held)
-        group.kill_at(last_renewal + KILL_AT * ttl)
-        if exit_status is None:
-            last_seen_running = clock()
-        # After a SIGTERM, the command's descendants get `CLEAN_UP_SECONDS` to end by themselves.
-        if exit_status is not None and (clock() >= last_seen_running + CLEAN_UP_SECONDS or not group.is_terminating()):
-            # The command has ended. Signal the processes that it has left behind, until there are none.
-            ended_normally = exit_status >= 0 and not (was_terminated or was_told_to_stop)
-            leftover_signals = leftover_signals or _signals_for_leftovers(ended_normally)
-            next_signal = next(leftover_signals, None)
-            if next_signal is None or not group.send_to_all(next_signal, daemons=not ended_normally):
-                break
-        elif not was_terminated and clock() >= last_renewal + TERMINATE_AT * ttl:
-            was_terminated = group.terminate()
+    def __init__(self, group: ProcessGroup, held: Held, ttl: float, signals: SimpleQueue[int]) -> None:
+        self._group = group
+        self._held = held
+        self._ttl = ttl
+        self._signals = signals
+        self._renewal_was_late = False  # whether the command got SIGTERM for that reason
+        self._was_told_to_stop = False  # whether this process has received one of `STOPPING`
+        self._leftover_signals: Iterator[int] | None = None
+        self._last_seen_running = clock()
 
-        # Wait briefly for a signal, and pass it on. SIGCHLD only wakes this loop.
-        with suppress(Empty):
-            received = signal.Signals(signals.get(timeout=min(POLL_SECONDS, ttl / 50)))
-            was_told_to_stop |= received.name in STOPPING
-            if received == signal.SIGTERM:  # to all descendants, because a script's trap waits for its current step
-                group.terminate()
-            elif received != signal.SIGCHLD:
-                group.send(received)
-    held.check()
-    if ended_normally:
-        group.spare_daemons()
-    if was_terminated:
-        raise Failure(
-            f"the lock {held.name!r} was not renewed for {TERMINATE_AT * ttl:.3g} s, so the command got SIGTERM. It "
-            f"has exited with status {_as_in_a_shell(exit_status)}. Check that a majority can be reached, or use a "
-            "longer --ttl",
-            LOST,
-        )
-    return _as_in_a_shell(exit_status)
+    def run(self) -> int:
+        """Wait until the command and its descendants have ended, and return its exit status as a shell reports it."""
+        while True:
+            self._held.check()
+            exit_status = self._group.poll()
+            self._group.follow_stop(partial(is_held, self._held))
+            last_renewal = renewed_at(self._held)
+            self._group.kill_at(last_renewal + KILL_AT * self._ttl)
+            if exit_status is None:
+                self._last_seen_running = clock()
+            if exit_status is None or self._descendants_are_cleaning_up():
+                self._terminate_if_late(last_renewal)
+            else:
+                has_leftovers = self._signal_leftovers(exit_status)
+                if not has_leftovers:
+                    return self._finish(exit_status)
+            self._pass_on_next_signal()
+
+    def _descendants_are_cleaning_up(self) -> bool:
+        """Whether processes that got SIGTERM together with the command are still running, and may do so (rule 2)."""
+        return clock() < self._last_seen_running + CLEAN_UP_SECONDS and self._group.is_terminating()
+
+    def _terminate_if_late(self, last_renewal: float) -> None:
+        if not self._renewal_was_late and clock() >= last_renewal + TERMINATE_AT * self._ttl:
+            self._renewal_was_late = self._group.terminate()
+
+    def _ended_normally(self, exit_status: int) -> bool:
+        return exit_status >= 0 and not self._renewal_was_late and not self._was_told_to_stop
+
+    def _signal_leftovers(self, exit_status: int) -> bool:
+        """Signal the processes that the command has left behind. Returns whether to go on waiting for them."""
+        ended_normally = self._ended_normally(exit_status)
+        if self._leftover_signals is None:
+            self._leftover_signals = _signals_for_leftovers(ended_normally)
+        next_signal = next(self._leftover_signals, None)
+        if next_signal is None:  # even SIGKILL has not ended them
+            return False
+        has_reached_any: bool = self._group.send_to_all(next_signal, daemons=not ended_normally)
+        return has_reached_any
+
+    def _pass_on_next_signal(self) -> None:
+        """Wait briefly for a signal, and pass it on to the command."""
+        try:
+            number = self._signals.get(timeout=min(POLL_SECONDS, self._ttl / 50))
+        except Empty:
+            return
+        received = signal.Signals(number)
+        if received.name in STOPPING:
+            self._was_told_to_stop = True
+        if received == signal.SIGTERM:  # to all descendants, because a script's trap waits for its current step
+            self._group.terminate()
+        elif received.name in PASSED_ON:  # SIGCHLD only ends the wait
+            self._group.send(received)
+
+    def _finish(self, exit_status: int) -> int:
+        """Return the status to exit with. Raises `LockLost` or `Failure` if the lock was lost or at risk (rule 4)."""
+        self._held.check()
+        if self._ended_normally(exit_status):
+            self._group.spare_daemons()
+        if self._renewal_was_late:
+            raise Failure(
+                f"the lock {self._held.name!r} was not renewed for {TERMINATE_AT * self._ttl:.3g} s, so the command "
+                f"got SIGTERM. It has exited with status {_as_in_a_shell(exit_status)}. Check that a majority can be "
+                "reached, or use a longer --ttl",
+                LOST,
+            )
+        return _as_in_a_shell(exit_status)
 
 
 def _signals_for_leftovers(ended_normally: bool) -> Iterator[int]:

@@ -53,47 +53,55 @@ class ProcessGroup:
     thread, and call `close` at the end."""
 
     def __init__(self) -> None:
-        self._command_pid = 0
-        self._status: int | None = None
-        self._deadline = 0.0
-        self._stopped_by: int | None = None
+        self._command_pid = 0  # also the id of its process group; 0 until it has started
+        self._status: int | None = None  # the command's exit status
+        self._deadline = 0.0  # when the watchdog kills everything
+        self._stopped_by: int | None = None  # the signal that has stopped the command, until `follow_stop` handles it
         self._is_group_gone = False
         self._spares_daemons = False
         self._has_sent_sigint = False
         self._ended_with_terminal = False
         self._terminated_pids: set[int] = set()
-        with ExitStack() as stack:
-            self._terminal: int | None = None
-            with suppress(OSError):  # there is no terminal
-                self._terminal = os.open(os.ctermid(), os.O_RDWR | os.O_NONBLOCK)
-                stack.callback(os.close, self._terminal)
-            self._can_list_descendants = adopt_orphans()
-            stack.callback(adopt_orphans, False)
-            # After `exec replidict`, this process may have children of the shell, such as a `tee` for its output.
-            self._other_children = (
-                {each.pid for each in descendants(os.getpid())} if self._can_list_descendants else set()
-            )
-            watchdog_orders, orders = os.pipe()
-            self._reports, watchdog_reports = os.pipe()
-            stack.callback(os.close, self._reports)
-            self._orders = stack.enter_context(open(orders, "wb", buffering=0))
-            self._watchdog = _start_watchdog(watchdog_orders, watchdog_reports)
-            # If SIGCHLD is ignored, exit statuses are discarded. The watchdog has inherited that for the command.
-            stack.callback(signal.signal, signal.SIGCHLD, signal.signal(signal.SIGCHLD, signal.SIG_DFL))
-            stack.callback(self._end)
-            try:
-                watchdog.receive(self._reports)  # wait until it is ready
-            except EOFError:
-                raise ChildProcessError(0, "the watchdog of the command did not start", sys.executable) from None
-            self._cleanup = stack.pop_all()
+        with ExitStack() as cleanup:  # runs at once if a step fails, and otherwise in `close`
+            self._terminal = _open_terminal(cleanup)
+            self._adopt_orphans(cleanup)
+            self._set_up_watchdog(cleanup)
+            self._cleanup = cleanup.pop_all()
+
+    def _adopt_orphans(self, cleanup: ExitStack) -> None:
+        """Have the command's processes become children of this one if the watchdog dies (rule 2)."""
+        self._can_list_descendants = adopt_orphans()
+        cleanup.callback(adopt_orphans, False)
+        # After `exec replidict`, this process may have children of the shell, such as a `tee` for its output.
+        self._other_children: set[int] = set()
+        if self._can_list_descendants:
+            self._other_children = {each.pid for each in descendants(os.getpid())}
+
+    def _set_up_watchdog(self, cleanup: ExitStack) -> None:
+        """Start the watchdog with a pipe in each direction, and wait until it is ready."""
+        orders_reader, orders_writer = os.pipe()
+        self._reports, reports_writer = os.pipe()
+        cleanup.callback(os.close, self._reports)
+        self._orders = cleanup.enter_context(os.fdopen(orders_writer, "wb", buffering=0))
+        self._watchdog = _start_watchdog(orders_reader, reports_writer)
+        # If SIGCHLD is ignored, exit statuses are discarded. The watchdog has inherited that for the command.
+        previous_handler = signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        cleanup.callback(signal.signal, signal.SIGCHLD, previous_handler)
+        cleanup.callback(self._end)
+        try:
+            watchdog.receive(self._reports)
+        except EOFError:
+            raise ChildProcessError(0, "the watchdog of the command did not start", sys.executable) from None
 
     def start(self, command: Sequence[str], variables: Mapping[str, str], deadline: float) -> None:
         """Start the command as the caller of `replidict` would have, with additional environment variables. `deadline`
         is for `kill_at`. Raises the same errors as `poll`."""
         takes_terminal = os.isatty(0) and os.isatty(1) and self._is_foreground(os.getpgrp())
-        words = [os.fsencode(word).hex() for word in (shutil.which(command[0]) or command[0], *command)]
+        path = shutil.which(command[0]) or command[0]
+        hex_words = [os.fsencode(word).hex() for word in (path, *command)]
         environment = _given_environment() | {name.encode(): value.encode() for name, value in variables.items()}
-        self._order((words, {name.hex(): value.hex() for name, value in environment.items()}, takes_terminal, deadline))
+        hex_environment = {name.hex(): value.hex() for name, value in environment.items()}
+        self._order((hex_words, hex_environment, takes_terminal, deadline))
         while not self._command_pid:
             self._read_report()
 
@@ -125,20 +133,19 @@ class ProcessGroup:
 
     def terminate(self) -> bool:
         """Send SIGTERM to the command and its descendants. Returns False if nobody got it."""
-        self._terminated_pids = (
-            {each.pid for each in self._living()} if self._can_list_descendants else {self._command_pid}
-        )
+        if self._can_list_descendants:
+            self._terminated_pids = {each.pid for each in self._living()}
+        else:
+            self._terminated_pids = {self._command_pid}
         return self.send_to_all(signal.SIGTERM)
 
     def is_terminating(self) -> bool:
         """Whether any process that `terminate` has signalled is still running."""
         if not self._terminated_pids:
             return False
-        return (
-            any(each.pid in self._terminated_pids for each in self._living())
-            if self._can_list_descendants
-            else self.send(0)
-        )
+        if not self._can_list_descendants:
+            return self.send(0)
+        return any(each.pid in self._terminated_pids for each in self._living())
 
     def _living(self) -> list[Process]:
         root = self._watchdog.pid if self._watchdog.poll() is None else os.getpid()
@@ -173,15 +180,12 @@ class ProcessGroup:
         if stop_signal is None or stop_signal not in (signal.SIGTSTP, *FOR_TERMINAL):
             return
         had_terminal = self._take_terminal_back()
+        uses_terminal = had_terminal or stop_signal in FOR_TERMINAL
         # After Ctrl-Z, or if the whole job is in the background, stop this process too, so that the shell notices.
         if stop_signal == signal.SIGTSTP or not self._is_foreground(os.getpgrp()):
             self.send(signal.SIGSTOP)  # some processes of the group may ignore the first signal
-            handler = signal.signal(stop_signal, signal.SIG_DFL)
-            # If the terminal sent the signal, it was meant for the shell's whole job, for which the pid 0 stands.
-            os.kill(0 if had_terminal or stop_signal in FOR_TERMINAL else os.getpid(), stop_signal)
-            signal.signal(stop_signal, handler)  # this runs once the shell has continued the job
-        # If the job is in the foreground now, a command that had the terminal or wants it gets it.
-        if (had_terminal or stop_signal in FOR_TERMINAL) and self._is_foreground(os.getpgrp()):
+            _stop_until_continued(stop_signal, with_job=uses_terminal)  # the terminal's signals are for the whole job
+        if uses_terminal and self._is_foreground(os.getpgrp()):
             give_terminal(self._command_pid)
         if may_continue():
             self.send(signal.SIGCONT)
@@ -206,7 +210,8 @@ class ProcessGroup:
             self._watchdog.wait(NOTICE_AFTER)
         except subprocess.TimeoutExpired:
             click.echo("Waiting for processes of the command that can't be killed, such as another user's", err=True)
-        if self._watchdog.wait() and not self._spares_daemons:  # a status other than 0: it has not finished
+        has_finished_killing = self._watchdog.wait() == 0
+        if not has_finished_killing and not self._spares_daemons:
             self.send(signal.SIGKILL)
             if self._can_list_descendants:
                 kill_descendants(self._other_children)
@@ -242,9 +247,26 @@ class ProcessGroup:
 
     def _take_terminal_back(self) -> bool:
         """If the command has the terminal, take it back and return True."""
-        if had_terminal := self._command_pid != 0 and self._is_foreground(self._command_pid):
+        had_terminal = self._command_pid != 0 and self._is_foreground(self._command_pid)
+        if had_terminal:
             give_terminal(os.getpgrp())
         return had_terminal
+
+
+def _open_terminal(cleanup: ExitStack) -> int | None:
+    try:
+        terminal = os.open(os.ctermid(), os.O_RDWR | os.O_NONBLOCK)
+    except OSError:  # this process has no terminal
+        return None
+    cleanup.callback(os.close, terminal)
+    return terminal
+
+
+def _stop_until_continued(stop_signal: int, *, with_job: bool) -> None:
+    """Stop this process or, `with_job`, its whole process group. Returns once the shell has continued it."""
+    handler = signal.signal(stop_signal, signal.SIG_DFL)
+    os.kill(0 if with_job else os.getpid(), stop_signal)
+    signal.signal(stop_signal, handler)
 
 
 def _start_watchdog(*pipes: int) -> subprocess.Popen[bytes]:

@@ -53,7 +53,8 @@ def receive(pipe: int) -> object:
             data += more
         return data
 
-    return json.loads(read(int.from_bytes(read(4))))
+    length = int.from_bytes(read(4))
+    return json.loads(read(length))
 
 
 def adopt_orphans(enabled: bool = True) -> bool:
@@ -73,11 +74,12 @@ def descendants(root: int, spared: Collection[int] = ()) -> list[Process]:
     children: dict[int, list[Process]] = {}  # by the id of their parent
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb", buffering=0) as file:  # it may have ended
-            # After the name come the state, the parent, the group and the session. `fields[17]` counts the threads.
-            fields = file.read().rpartition(b")")[2].split()
-            is_alive = fields[0] != b"Z" or int(fields[17]) > 1  # a zombie's other threads may still be running
+            fields = file.read().rpartition(b")")[2].split()  # those after the name, which may contain anything
+            thread_count = int(fields[17])
+            state, parent, group, session = fields[:4]
+            is_alive = state != b"Z" or thread_count > 1  # a zombie's other threads may still be running
             if pid not in spared:
-                children.setdefault(int(fields[1]), []).append(Process(pid, int(fields[2]), int(fields[3]), is_alive))
+                children.setdefault(int(parent), []).append(Process(pid, int(group), int(session), is_alive))
     processes = children.pop(root, [])
     for process in processes:  # the list grows during the loop, by one generation after the other
         processes.extend(children.pop(process.pid, ()))
@@ -143,18 +145,43 @@ def _execute(path: bytes, command: list[bytes], environment: dict[bytes, bytes])
         raise
 
 
+def _reap_children(reports: int, command_pid: int, parent: int) -> None:
+    """Collect the status of each child that has ended or stopped, and report that of the command."""
+    with suppress(ChildProcessError):  # no child is left
+        while True:
+            pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
+            if pid == 0:
+                return
+            if pid == command_pid:
+                send(reports, ("changed", status))
+                kill(parent, signal.SIGCHLD)  # wakes its loop
+
+
+def _sigchld_pipe() -> int:
+    """Return the read end of a pipe that gets a byte for each SIGCHLD."""
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+    signal.signal(signal.SIGCHLD, lambda *_: None)  # only a signal with a handler writes to the pipe
+    return reader
+
+
+def _kill_group(command_pid: int) -> None:
+    """Kill the command's process group, and wait for the command."""
+    with suppress(OSError):  # the command may not have made its group yet
+        os.setpgid(command_pid, command_pid)
+    kill(-command_pid, signal.SIGKILL)
+    with suppress(ChildProcessError):
+        os.waitpid(command_pid, 0)
+
+
 def _watch(orders: int, reports: int, wakeup_pipe: int, command_pid: int, deadline: float, parent: int) -> None:
     """Report what becomes of the command. Returns when it is time to kill."""
     with suppress(EOFError), selectors.DefaultSelector() as selector:
         for pipe in orders, wakeup_pipe:
             selector.register(pipe, selectors.EVENT_READ)
         while True:
-            with suppress(ChildProcessError):
-                while (changed := os.waitpid(-1, os.WNOHANG | os.WUNTRACED))[0]:
-                    pid, status = changed
-                    if pid == command_pid:
-                        send(reports, ("changed", status))
-                        kill(parent, signal.SIGCHLD)  # wakes its loop
+            _reap_children(reports, command_pid, parent)
             seconds_left = deadline - time.clock_gettime(CLOCK)
             # Wake up every second, because this timeout doesn't count the time for which the machine is suspended.
             readable = [key.fd for key, _ in selector.select(min(seconds_left, 1))]
@@ -181,11 +208,8 @@ def main(orders: int, reports: int) -> None:
     can_list_descendants = adopt_orphans()
     for pipe in orders, reports:
         os.set_inheritable(pipe, False)
-    wakeup_reader, wakeup_writer = os.pipe()
+    wakeup_pipe = _sigchld_pipe()
     lifeline = os.pipe()  # see `_die_with_watchdog`
-    os.set_blocking(wakeup_writer, False)
-    signal.set_wakeup_fd(wakeup_writer, warn_on_full_buffer=False)
-    signal.signal(signal.SIGCHLD, lambda *_: None)  # only a signal with a handler writes to the wakeup pipe
 
     # Wait for the order to start the command. Its strings are in hex, because they may be any bytes.
     send(reports, ("ready", 0))
@@ -216,16 +240,12 @@ def main(orders: int, reports: int) -> None:
         finally:
             os._exit(127)  # a shell's status for a command that can't be run
     try:
-        _watch(orders, reports, wakeup_reader, pid, deadline, parent)
+        _watch(orders, reports, wakeup_pipe, pid, deadline, parent)
     finally:
         if can_list_descendants:
             kill_descendants()
         else:
-            with suppress(OSError):  # the command may not have made its group yet
-                os.setpgid(pid, pid)
-            kill(-pid, signal.SIGKILL)
-            with suppress(ChildProcessError):
-                os.waitpid(pid, 0)
+            _kill_group(pid)
 
 
 def run() -> None:
