@@ -157,9 +157,9 @@ def _first_rows(lines: list[str], separator: str) -> list[_Row]:
 def _up_to_header(readings: list[list[_Row]], key: str) -> list[_Row]:
     """Return the header and the rows above it. `readings` has the first rows for each separator."""
     # Each candidate is a list of rows, the last of which has the name of the key's column.
-    candidates = [
-        rows[: index + 1] for rows in readings for index, row in enumerate(rows) if name_among(row.filled, key)
-    ]
+    candidates: list[list[_Row]] = []
+    for rows in readings:
+        candidates += [rows[: index + 1] for index, row in enumerate(rows) if name_among(row.filled, key)]
     if not candidates:
         raise _without_header(readings, key)
     # A row that has nothing but this name is a title, unless there is no other column.
@@ -206,29 +206,37 @@ def _check_header(header: _Row, above: list[_Row]) -> None:
 def _data_rows(rows: Iterator[_Row], header: _Row, spellings: set[str], hint: _Hint) -> Iterator[_Row]:
     """Yield the rows that have data. `spellings` has the name of the key's column, as the user and the header write it.
     Raises `InvalidFile` at a second header."""
-    key_name = min(spellings).casefold()
+    key_name = min(spellings).casefold()  # the spellings differ only in case
     above = header
     has_hinted = False
     end_of_file = _Row(header.separator, line=0, cells=[], lines=[])
     for row, below in pairwise(chain(rows, [end_of_file])):
-        underlines_header = above is header and "---" in row.text and all(map(_DASHES.fullmatch, row.filled))
-        if underlines_header:
+        if above is header and _is_underline(row):
             hint(f"line {row.line} has only dashes, so it is not imported")
             continue
-        if key_name in row.text.casefold() and len(header.filled) > 1:  # a quick test, which most rows fail
-            if _names_in(row) == _names_in(header):
+        may_be_header = key_name in row.text.casefold() and len(header.filled) > 1  # a quick test, which most rows fail
+        if may_be_header:
+            if _names_in(row) == _names_in(header):  # the header is repeated, as in files that were joined
                 continue
             if _is_second_header(row, above, below, header, spellings):
-                raise InvalidFile(
-                    f"this line looks like a header, but so does line {header.line}. Remove the lines above the real "
-                    "header, or split the file. If this line is data, give the key's column another name",
-                    row.line,
-                )
+                raise _second_header(row, header)
             if not has_hinted and key_name in map(str.casefold, row.filled):
                 hint(f"line {row.line:,} is imported as data, although it has the name of the key's column")
                 has_hinted = True
         yield row
         above = row
+
+
+def _is_underline(row: _Row) -> bool:
+    return "---" in row.text and all(map(_DASHES.fullmatch, row.filled))
+
+
+def _second_header(row: _Row, header: _Row) -> InvalidFile:
+    return InvalidFile(
+        f"this line looks like a header, but so does line {header.line}. Remove the lines above the real header, or "
+        "split the file. If this line is data, give the key's column another name",
+        row.line,
+    )
 
 
 def _names_in(row: _Row) -> list[str]:
@@ -250,17 +258,19 @@ def _is_second_header(row: _Row, above: _Row, below: _Row, header: _Row, spellin
     key_column = next((index for index, name in enumerate(names) if name in spellings), None)
     if key_column is None:  # every other kind of header has the name of the key's column
         return False
-    shares_another_name = not spellings.issuperset(set(row.filled) & set(header.filled))
+    other_shared_names = set(row.filled).intersection(header.filled) - spellings
     has_other_width = len(names) > len(header_names) or len(row.cells) < len(header_names)
     begins_block = above.next_line < row.line and row.next_line == below.line  # an empty row is only above it
-    if shares_another_name or has_other_width or begins_block:
+    if other_shared_names or has_other_width or begins_block:
         return True
 
     # Otherwise, numbers decide, because they suggest data: in this row, in the supposed header, or in the row below.
     if _has_number(row):
         return False
+    if _has_number(header):
+        return True
     is_in_other_column = header_names[key_column] not in spellings
-    return _has_number(header) or (is_in_other_column and (above is header or _has_number(below)))
+    return is_in_other_column and (above is header or _has_number(below))
 
 
 def _has_number(row: _Row) -> bool:
@@ -306,36 +316,57 @@ def _entries(rows: Iterator[_Row], header: _Row, key: str, hint: _Hint) -> Itera
     other cells. Raises `InvalidFile` if a row doesn't fit the header."""
     if (first_row := next(rows, None)) is None:
         return
-    names = _names_in(header)
-    # pandas and R write their index as a first column without a name. It is imported unless it is empty or has row
-    # numbers. Other columns without a name are skipped, and must be empty.
-    first_index_cell = "" if names[0] else first_row.cells[0].strip()
-    has_row_numbers = first_index_cell in ("0", "1")
-    keeps_index = bool(first_index_cell) and not has_row_numbers
-    if has_row_numbers:
+    columns = _Columns(header, first_row)
+    if columns.has_row_numbers:
         hint("the first column has no name, and seems to have row numbers, so it is not imported")
-    skipped_columns = [column for column, name in enumerate(names) if not name and (column > 0 or not keeps_index)]
-    columns_by_name = {name: column for column, name in enumerate(names) if column not in skipped_columns}
-    is_padded = _has_spaces(header, f" {header.separator}")  # the columns are aligned with spaces
     for row in chain([first_row], rows):
-        cells = row.cells
-        if len(cells) < len(names) or "".join(cells[len(names) :]).strip():
-            raise _wrong_width(row, f"the header on line {header.line} names {len(names)}")
-        if len(cells) != len(first_row.cells):
-            raise _wrong_width(row, f"the rows above have {len(first_row.cells)}")
-        for column in skipped_columns:
-            cell = cells[column].strip()
-            if cell and not (column == 0 and has_row_numbers and cell.isdecimal()):
-                why = f"column {column + 1} has a value, but no name: give it one on line {header.line}"
-                raise InvalidFile(why, row.line)
-        values = {
-            name: cells[column].rstrip(" ") if is_padded else cells[column] for name, column in columns_by_name.items()
-        }
-        if not values[key].strip():
+        columns.check(row)
+        values = columns.values_of(row)
+        row_key = values.pop(key)
+        if not row_key.strip():
             raise InvalidFile(f"the key is missing: the column {brief(key)} is empty", row.line)
-        if values[key].casefold() in _SUMS:
-            hint(f"line {row.line:,} may be a sum of other rows, but is imported under the key {brief(values[key])}")
-        yield FileEntry(row.line, values.pop(key), values)
+        if row_key.casefold() in _SUMS:
+            hint(f"line {row.line:,} may be a sum of other rows, but is imported under the key {brief(row_key)}")
+        yield FileEntry(row.line, row_key, values)
+
+
+class _Columns:
+    """The columns of a table, as its header and its first row of data show them."""
+
+    def __init__(self, header: _Row, first_row: _Row) -> None:
+        names = _names_in(header)
+        self._header_line = header.line
+        self._header_width = len(names)
+        self._row_width = len(first_row.cells)
+        self._is_padded = _has_spaces(header, f" {header.separator}")  # the columns are aligned with spaces
+        # pandas and R write their index as a first column without a name. It is imported unless it is empty or has row
+        # numbers. Other columns without a name are skipped, and must be empty.
+        first_index_cell = "" if names[0] else first_row.cells[0].strip()
+        self.has_row_numbers = first_index_cell in ("0", "1")
+        self._skipped = [column for column, name in enumerate(names) if not name]
+        if first_index_cell and not self.has_row_numbers:
+            self._skipped.remove(0)
+        self._by_name = {name: column for column, name in enumerate(names) if column not in self._skipped}
+
+    def check(self, row: _Row) -> None:
+        """Raise `InvalidFile` if a row has another width, or a value in a column that is skipped."""
+        cells = row.cells
+        text_beyond_header = "".join(cells[self._header_width :]).strip()
+        if len(cells) < self._header_width or text_beyond_header:
+            raise _wrong_width(row, f"the header on line {self._header_line} names {self._header_width}")
+        if len(cells) != self._row_width:
+            raise _wrong_width(row, f"the rows above have {self._row_width}")
+        for column in self._skipped:
+            cell = cells[column].strip()
+            is_row_number = column == 0 and self.has_row_numbers and cell.isdecimal()
+            if cell and not is_row_number:
+                why = f"column {column + 1} has a value, but no name: give it one on line {self._header_line}"
+                raise InvalidFile(why, row.line)
+
+    def values_of(self, row: _Row) -> dict[str, str]:
+        """Return the cells of a row by the names of their columns."""
+        cells = [cell.rstrip(" ") for cell in row.cells] if self._is_padded else row.cells
+        return {name: cells[column] for name, column in self._by_name.items()}
 
 
 def _wrong_width(row: _Row, expected: str) -> InvalidFile:

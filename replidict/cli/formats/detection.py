@@ -112,7 +112,11 @@ def read_entries(
         return read_dotenv(text)
     if file_format is not None or _JSON.match(text):
         return _read_json(text, file_format)
+    return _read_by_name(text, longest, name)
 
+
+def _read_by_name(text: str, longest: int, name: str) -> Iterator[FileEntry]:
+    """Read a file that may have several formats. Its name decides, and otherwise its content (rule 3)."""
     path = PurePath(name.lower())
     if path.suffix == ".toml":
         return read_toml(text, longest)
@@ -142,7 +146,8 @@ def _read_json(text: str, file_format: str | None) -> Iterator[FileEntry]:
 def _read_unsupported(text: str, longest: int, description: str) -> Iterator[FileEntry]:
     """Read a file that is named like an unsupported format, if it is TOML and means the same in both formats."""
     not_plain = _NOT_PLAIN.get(description)
-    if not (not_plain and not_plain.search(text)):
+    may_mean_the_same = not_plain is None or not not_plain.search(text)
+    if may_mean_the_same:
         with suppress(NotToml):
             return read_toml(text, longest)
     raise InvalidFile(f"this is {_with_advice(description)}. If it is JSON, TOML or a .env file, pass --format")

@@ -33,19 +33,26 @@ def read_dotenv(text: str) -> Iterator[FileEntry]:
     position = 0
     line = 1
     while position < len(text):
-        end = _IGNORED.match(text, position)  # comments and blank lines
-        if not end:
-            if not (name := _NAME.match(text, position)):
-                raise InvalidFile("a line of a .env file must have the form NAME=value", line)
-            key = name[1]
-            if not (value := _VALUE.match(text, name.end())):
-                raise InvalidFile(f"the value of {brief(key)} has no closing quote", line)
-            if not (end := _END_OF_LINE.match(text, value.end())):
-                raise InvalidFile(f"the value of {brief(key)} continues after its closing quote", line)
+        if ignored := _IGNORED.match(text, position):  # comments and blank lines
+            end = ignored.end()
+        else:
+            key, value, end = _assignment_at(text, position, line)
             yield FileEntry(line, key, _unquote(value, key, line, earlier_names))
             earlier_names.add(key)
-        line += text.count("\n", position, end.end())
-        position = end.end()
+        line += text.count("\n", position, end)
+        position = end
+
+
+def _assignment_at(text: str, position: int, line: int) -> tuple[str, re.Match[str], int]:
+    """Parse `NAME=value`. Returns the name, the match of `_VALUE`, and where the next line begins."""
+    if not (name := _NAME.match(text, position)):
+        raise InvalidFile("a line of a .env file must have the form NAME=value", line)
+    key = name[1]
+    if not (value := _VALUE.match(text, name.end())):
+        raise InvalidFile(f"the value of {brief(key)} has no closing quote", line)
+    if not (end_of_line := _END_OF_LINE.match(text, value.end())):
+        raise InvalidFile(f"the value of {brief(key)} continues after its closing quote", line)
+    return key, value, end_of_line.end()
 
 
 def _unquote(value: re.Match[str], key: str, line: int, earlier_names: set[str]) -> str:
@@ -53,11 +60,15 @@ def _unquote(value: re.Match[str], key: str, line: int, earlier_names: set[str])
     or as `$NAME` with one of the `earlier_names` above it. Any other `$` is text, as in a password."""
     if value["single"] is not None:
         return value["single"]
-    text = value["bare"].strip(" \t") if value["double"] is None else value["double"]
-    if any(match[1] == "{" or match[1] in earlier_names for match in _VARIABLE.finditer(text)):
+    is_bare = value["double"] is None
+    text = value["bare"].strip(" \t") if is_bare else value["double"]
+    after_dollars = (match[1] for match in _VARIABLE.finditer(text))
+    if any(word == "{" or word in earlier_names for word in after_dollars):
         raise InvalidFile(
             f"the value of {brief(key)} refers to a variable, and variables are not expanded: write the value out, or "
             "put it in single quotes to store it as it is",
             line,
         )
-    return text if value["double"] is None else _ESCAPE.sub(lambda match: _ESCAPED.get(match[1], match[1]), text)
+    if is_bare:
+        return text
+    return _ESCAPE.sub(lambda match: _ESCAPED.get(match[1], match[1]), text)

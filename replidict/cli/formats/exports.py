@@ -105,7 +105,8 @@ def entry_of(fields: dict[str, Any], line: int | None) -> FileEntry:
     if ttl is not None and not (type(ttl) in (int, float) and 0 < ttl < math.inf):
         raise ValueError("ttl must be a number of seconds above 0")
     wall_ms = fields.get("expires_at_ms", 0)
-    if "expires_at_ms" in fields and not (ttl and type(wall_ms) is int and 0 < wall_ms < 2**63):
+    is_unix_time = type(wall_ms) is int and 0 < wall_ms < 2**63
+    if "expires_at_ms" in fields and (not is_unix_time or ttl is None):
         raise ValueError("expires_at_ms must be a Unix time in whole milliseconds, and needs a ttl")
     job = _job_of(fields["key"], fields["job"]) if "job" in fields else None
     # An int may be too large for a float. The node shortens a ttl to its maximum anyway.
@@ -115,26 +116,25 @@ def entry_of(fields: dict[str, Any], line: int | None) -> FileEntry:
 
 def read_export(lines: Iterable[tuple[int, str]]) -> Iterator[FileEntry]:
     """Read the numbered lines of a file for which `is_export` is true. Raises `InvalidFile`."""
-    fields: Any = END  # as if another export had just ended
+    has_ended = True  # whether the latest line was `END`. A file may contain several exports in a row
     number = 0
     for number, line in lines:
         line = line.removeprefix("\ufeff").strip()  # exports that were joined may each have a byte order mark
         if not line:
             continue
         try:
-            previous_fields = fields
             fields = from_line(line)
             if type(fields) is not dict:
                 raise ValueError("it is not a JSON object")
-            if fields == BEGIN and previous_fields != END:
-                raise InvalidFile("the end of the export before this line is missing. Export it again", number)
-            if fields in (BEGIN, END):  # a file may contain several exports in a row
-                continue
-            entry = entry_of(fields, number)
+            entry = None if fields in (BEGIN, END) else entry_of(fields, number)
         except ValueError as error:
             raise InvalidFile(f"{error}: {brief(line)}", number) from error
-        yield entry
-    if fields != END:
+        if fields == BEGIN and not has_ended:
+            raise InvalidFile("the end of the export before this line is missing. Export it again", number)
+        has_ended = fields == END
+        if entry is not None:
+            yield entry
+    if not has_ended:
         raise InvalidFile(
             f"the end of the export is missing: its last line should be {json.dumps(END)}. Export it again", number
         )

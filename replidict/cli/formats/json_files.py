@@ -34,22 +34,27 @@ def parse_json(text: str) -> Iterator[tuple[int, Any]]:
     position = _skip_space(text, 0)
     line = line_at(text, position)
     while position < len(text):
-        try:
-            value, end = _parser.raw_decode(text, position)
-        except DuplicateMember:
-            raise _find_duplicate(text, position) from None
-        except InexactNumber as error:
-            raise error.located(text, position) from None
-        except json.JSONDecodeError as error:
-            raise InvalidFile(_syntax_error(error), error.lineno) from error
-        except RecursionError:
-            raise InvalidFile(TOO_DEEP, line) from None
-        except ValueError as error:
-            raise InvalidFile(TOO_MANY_DIGITS, line) from error
+        value, end = _value_at(text, position, line)
         yield line, value
         end = _skip_space(text, end)
         line += text.count("\n", position, end)
         position = end
+
+
+def _value_at(text: str, position: int, line: int) -> tuple[Any, int]:
+    """Return the value that begins at this position, and where it ends. Raises `InvalidFile`."""
+    try:
+        return _parser.raw_decode(text, position)
+    except DuplicateMember:
+        raise _find_duplicate(text, position) from None
+    except InexactNumber as error:
+        raise error.located(text, position) from None
+    except json.JSONDecodeError as error:
+        raise InvalidFile(_syntax_error(error), error.lineno) from error
+    except RecursionError:
+        raise InvalidFile(TOO_DEEP, line) from None
+    except ValueError as error:
+        raise InvalidFile(TOO_MANY_DIGITS, line) from error
 
 
 def _skip_space(text: str, at: int) -> int:
@@ -96,13 +101,17 @@ def read_object(value: Any, line: int, first: bool) -> Iterator[FileEntry]:
     if type(value) is not dict:
         raise InvalidFile(f"{brief(value)} is not a JSON object with keys and values", line)
     if value.keys() == {MARK}:
-        if not first or value == END:
-            raise InvalidFile("the lines of this export are in another order, perhaps sorted: export it again", line)
-        reformatted = "each entry of an export needs a line of its own, as `jq -c` writes them"
-        raise InvalidFile(
-            reformatted if value == BEGIN else "a later release wrote this export: upgrade replidict", line
-        )
+        raise InvalidFile(_why_export_is_unreadable(value, first), line)
     if first and {"key", "value"} <= value.keys() <= {"key", "value", "ttl"}:
         hint = f'"key" is stored as a key. For an exported entry, put the line {json.dumps(BEGIN)} before it'
         click.echo(f"Hint: {hint}", err=True)
     return (FileEntry(line, key, member) for key, member in value.items())
+
+
+def _why_export_is_unreadable(mark: dict[str, Any], first: bool) -> str:
+    """Explain why a file that has the first or last line of an export was not recognized as one."""
+    if not first or mark == END:
+        return "the lines of this export are in another order, perhaps sorted: export it again"
+    if mark == BEGIN:
+        return "each entry of an export needs a line of its own, as `jq -c` writes them"
+    return "a later release wrote this export: upgrade replidict"

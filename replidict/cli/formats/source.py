@@ -91,7 +91,8 @@ def read_chunks(file: IO[bytes], encoding: str | None = None) -> Iterator[str]:
     data = file.read(CHUNK)
     _refuse_binary(data)
     detected = json.detect_encoding(data[:4])
-    encoding = (encoding or "UTF-8") if detected == "utf-8" else detected.removesuffix("-sig").upper()
+    if detected != "utf-8" or not encoding:  # "utf-8" is also the result if nothing was detected
+        encoding = detected.removesuffix("-sig").upper()
     # Invalid bytes become lone surrogates, so that the error can show the line.
     decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)("surrogateescape"), translate=False)
     line_count = 0
@@ -123,7 +124,9 @@ def _refuse_binary(beginning: bytes) -> None:
 def _check_text(text: str, encoding: str, lines_before: int) -> None:
     """Raise `InvalidFile` if a chunk has a null byte, or bytes that could not be decoded."""
     # The search is slow, and ASCII text without a null byte doesn't need it.
-    if ("\0" in text or not text.isascii()) and (bad_character := _NOT_TEXT.search(text)):
+    if text.isascii() and "\0" not in text:
+        return
+    if bad_character := _NOT_TEXT.search(text):
         line = line_at(text, bad_character.start())
         if bad_character[0] == "\0":
             raise InvalidFile("it has a null byte, so the file is binary or damaged", lines_before + line)

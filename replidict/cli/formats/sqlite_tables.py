@@ -141,7 +141,8 @@ class SourceTable:
 def _exported_entry(row: dict[str, Any]) -> FileEntry:
     """The reverse of `_row_of`. Raises `ValueError` if somebody has made the row invalid."""
     fields = {name: row[name] for name in COLUMNS if name != "key_is_json" and row[name] is not None}
-    for name in ["key", "value", "job"] if row["key_is_json"] else ["value", "job"]:
+    json_columns = ["key", "value", "job"] if row["key_is_json"] else ["value", "job"]
+    for name in json_columns:
         if name in fields:
             try:
                 fields[name] = from_line(str(fields[name]))

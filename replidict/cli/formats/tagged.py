@@ -88,19 +88,30 @@ def to_tagged(value: Any) -> Any:
     """Convert a stored value to a form that `json` can serialize."""
     kind = type(value)
     # Values that JSON represents exactly need no tag.
-    if kind is bool or value is None or (kind is int and value.bit_length() <= MAX_INT_BITS):
+    if kind is bool or value is None:
         return value
-    if (kind is str and _is_unicode(value)) or (kind is float and math.isfinite(value)):
+    if kind is int and value.bit_length() <= MAX_INT_BITS:
+        return value
+    if kind is str and _is_unicode(value):
+        return value
+    if kind is float and math.isfinite(value):
         return value
     if kind is list:
         return [*map(to_tagged, value)]
     if kind is dict:
-        if all(type(key) is str and _is_unicode(key) for key in value) and not _is_tag(value):
+        has_text_keys = all(type(key) is str and _is_unicode(key) for key in value)
+        if has_text_keys and not _is_tag(value):
             return {key: to_tagged(item) for key, item in value.items()}
         return {"$dict": [[to_tagged(key), to_tagged(item)] for key, item in value.items()]}
-    name = kind.__name__
     if kind in (tuple, set, frozenset):
-        return {f"${name}": [*map(to_tagged, value if kind is tuple else sorted(value, key=encode))]}
+        items = value if kind is tuple else sorted(value, key=encode)
+        return {f"${kind.__name__}": [*map(to_tagged, items)]}
+    return _tagged_scalar(value)
+
+
+def _tagged_scalar(value: Any) -> dict[str, str]:
+    """Tag a value as text if that can be read back exactly, and otherwise as MessagePack (rule 3)."""
+    name = type(value).__name__
     if name in _READERS and not getattr(value, "fold", 0):  # release 0.3.0 would misread such a time as text
         text = _text_of(value)
         with suppress(ValueError, OverflowError):
