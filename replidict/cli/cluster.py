@@ -6,10 +6,10 @@ import dataclasses
 import secrets
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from itertools import repeat
+from itertools import chain, product, repeat
 from typing import NamedTuple
 
 import click
@@ -56,40 +56,65 @@ def status(client: Client, as_json: bool) -> None:
     node = client.request(msg.GetStatusRequest).status
     if as_json:
         print_json(dataclasses.asdict(node))
-        return
+    else:
+        print_fields([*_status_fields(node, client.address)])
+
+
+def _status_fields(node: Status, asked_address: str) -> Iterator[tuple[str, object]]:
+    """Yield the name and the value of each line. A line without a name continues the one above it."""
+    yield "node", f"{node.address or asked_address} ({node.node_id})"
+    yield "cluster", node.cluster_id or f"none yet: waiting for {node.waiting_for}"
+    if node.other_cluster:
+        yield "", _other_cluster(node)
+    yield "role", node.role
+    if node.read_only:
+        yield "read-only", node.read_only
+    yield "leader", node.leader
+    if node.waiting_for and node.cluster_id:
+        yield "waiting for", node.waiting_for
+    yield "term", node.term
+    yield "committed", f"up to log entry {node.commit_index}"
+    yield "applied", f"up to log entry {node.applied_index}"
+    yield "content", describe_content(node.keys, node.revision)
+    if node.max_dict_bytes:
+        yield "size", _fullness(node.dict_bytes, node.max_dict_bytes)
+    yield from _cluster_fields(node)
+    yield from _local_fields(node)
+
+
+def _cluster_fields(node: Status) -> Iterator[tuple[str, object]]:
     peers = [address if address in node.connected else f"{address} (no connection)" for address in node.peers]
-    print_fields([
-        ("node", f"{node.address or client.address} ({node.node_id})"),
-        ("cluster", node.cluster_id or f"none yet: waiting for {node.waiting_for}"),
-        *([("", _other_cluster(node))] if node.other_cluster else []),
-        ("role", node.role),
-        *([("read-only", node.read_only)] if node.read_only else []),
-        ("leader", node.leader),
-        *([("waiting for", node.waiting_for)] if node.waiting_for and node.cluster_id else []),
-        ("term", node.term),
-        ("committed", f"up to log entry {node.commit_index}"),
-        ("applied", f"up to log entry {node.applied_index}"),
-        ("content", describe_content(node.keys, node.revision)),
-        *([("size", _fullness(node.dict_bytes, node.max_dict_bytes))] if node.max_dict_bytes else []),
-        ("others", ", ".join(peers) or None),
-        ("tolerates", _failures(node.failure_tolerance)),
-        *([("voter count", node.voter_count)] if node.voter_count else []),
-        *([("standbys", ", ".join(node.standbys) or None)] if node.voter_count else []),
-        *([("zone", printable(node.zone))] if node.zone else []),
-        *([("voter zones", printable(", ".join(node.voter_zones)))] if node.voter_zones else []),
-        ("features", f"level {node.feature_level}"),
-        *([("", f"not higher yet, because {node.level_waits_for}")] if node.level_waits_for else []),
-        ("digest", f"{node.digest} at log entry {node.digest_index}" if node.digest else None),
-        *([("", f"it differs on {counted(node.differing, 'other member')}")] if node.differing else []),
-        ("used by", ", ".join(f"process {pid}" for pid in node.attached) or None),
-        ("log", f"{node.log_entries} {noun_for(node.log_entries, 'entry', 'entries')}, {size(node.log_bytes)}"),
-        ("waits", f"{node.disk_wait * 1e3:.1f} ms for its disk, {node.gil_wait * 1e3:.1f} ms for the GIL"),
-        *([("backlog", f"{counted(node.queued_writes, 'write')} waiting to be sent")] if node.queued_writes else []),
-        *([("priority", node.leader_priority)] if node.leader_priority != 1 else []),
-        *([("room", _room(node.room_bytes))] if node.room_bytes is not None else []),
-        *([("archive", _lag(node.archive_lag))] if node.archive_lag is not None else []),
-        *([("certificate", f"expires on {local_time(node.certificate_ends)}")] if node.certificate_ends else []),
-    ])  # fmt: skip
+    yield "others", ", ".join(peers) or None
+    yield "tolerates", _failures(node.failure_tolerance)
+    if node.voter_count:
+        yield "voter count", node.voter_count
+        yield "standbys", ", ".join(node.standbys) or None
+    if node.zone:
+        yield "zone", printable(node.zone)
+    if node.voter_zones:
+        yield "voter zones", printable(", ".join(node.voter_zones))
+    yield "features", f"level {node.feature_level}"
+    if node.level_waits_for:
+        yield "", f"not higher yet, because {node.level_waits_for}"
+    yield "digest", f"{node.digest} at log entry {node.digest_index}" if node.digest else None
+    if node.differing:
+        yield "", f"it differs on {counted(node.differing, 'other member')}"
+
+
+def _local_fields(node: Status) -> Iterator[tuple[str, object]]:
+    yield "used by", ", ".join(f"process {pid}" for pid in node.attached) or None
+    yield "log", f"{node.log_entries} {noun_for(node.log_entries, 'entry', 'entries')}, {size(node.log_bytes)}"
+    yield "waits", f"{node.disk_wait * 1e3:.1f} ms for its disk, {node.gil_wait * 1e3:.1f} ms for the GIL"
+    if node.queued_writes:
+        yield "backlog", f"{counted(node.queued_writes, 'write')} waiting to be sent"
+    if node.leader_priority != 1:
+        yield "priority", node.leader_priority
+    if node.room_bytes is not None:
+        yield "room", _room(node.room_bytes)
+    if node.archive_lag is not None:
+        yield "archive", _lag(node.archive_lag)
+    if node.certificate_ends:
+        yield "certificate", f"expires on {local_time(node.certificate_ends)}"
 
 
 def _failures(count: int) -> str:
@@ -130,16 +155,26 @@ def members(client: Client, as_json: bool) -> None:
     if not node.cluster_id:
         raise Failure(f"{node.address} is not a member yet: it is waiting for {node.waiting_for}")
     answer = client.request(msg.GetMembersRequest)
-    listed_members = answer.members
-    changes = node.member_changes
     if as_json:
-        print_json({
-            "members": [dataclasses.asdict(member) for member in listed_members],
-            "failure_tolerance": node.failure_tolerance,
-            **({"other_cluster": node.other_cluster} if node.other_cluster else {}),
-            **({"member_changes": [dataclasses.asdict(change) for change in changes]} if changes else {}),
-        })  # fmt: skip
-        return
+        print_json(_members_as_json(node, answer.members))
+    else:
+        _print_members(node, answer)
+
+
+def _members_as_json(node: Status, listed_members: Sequence[Member]) -> dict[str, object]:
+    result: dict[str, object] = {
+        "members": [dataclasses.asdict(member) for member in listed_members],
+        "failure_tolerance": node.failure_tolerance,
+    }
+    if node.other_cluster:
+        result["other_cluster"] = node.other_cluster
+    if node.member_changes:
+        result["member_changes"] = [dataclasses.asdict(change) for change in node.member_changes]
+    return result
+
+
+def _print_members(node: Status, answer: msg.MembersAnswer) -> None:
+    listed_members = answer.members
     has_zones = any(member.zone for member in listed_members)
     titles = ["member", "vote", "leads", "on disk up to", "last heard", "round trip", "release"]
     if has_zones:
@@ -154,7 +189,7 @@ def members(client: Client, as_json: bool) -> None:
         click.echo(f"{address} or its link was slow {ago:.0f} s ago: a message went unanswered for {seconds:.1f} s")
     if node.other_cluster:
         click.echo(_other_cluster(node))
-    for change in changes:
+    for change in node.member_changes:
         click.echo(f"{local_time(change.at)}  {printable(change.reason)}")
 
 
@@ -291,6 +326,42 @@ class Measured(NamedTuple):
     longest_ms: float
 
 
+class _Workload:
+    """The operations of one benchmark, on keys under a random prefix."""
+
+    def __init__(self, value_bytes: int) -> None:
+        value = encode(bytes(value_bytes))
+        self.operations: dict[str, Callable[[Client, bytes], object]] = {
+            "set": lambda client, key: client.request(msg.SetRequest, key, value),
+            "get": lambda client, key: client.request(msg.GetRequest, key, linearizable=True),
+            "get --local": lambda client, key: client.request(msg.GetRequest, key, linearizable=False),
+        }
+        self.prefix = f"replidict-bench/{secrets.token_hex(4)}"
+        self.finished = threading.Event()
+
+    def measure(self, operation: str, clients: list[Client], pool: ThreadPoolExecutor, seconds: float) -> Measured:
+        """Repeat an operation on all these clients at once, for `seconds`."""
+        began = time.perf_counter()
+        runs = pool.map(self._repeat, clients, range(len(clients)), repeat(operation), repeat(began + seconds))
+        milliseconds = sorted(1000 * duration for duration in chain.from_iterable(runs))
+        if not milliseconds:
+            milliseconds = [1000 * seconds]
+        count = len(milliseconds)
+        per_second = count / (time.perf_counter() - began)
+        p50 = milliseconds[count // 2]
+        p99 = milliseconds[count * 99 // 100]
+        return Measured(operation, len(clients), per_second, p50, p99, milliseconds[-1])
+
+    def _repeat(self, client: Client, client_number: int, operation: str, until: float) -> list[float]:
+        """Repeat an operation until the deadline, and return the duration of each call, in seconds."""
+        keys = [encode_key(f"{self.prefix}/{client_number}/{key}") for key in range(KEYS)]
+        durations: list[float] = []
+        while (call_began := time.perf_counter()) < until and not self.finished.is_set():
+            self.operations[operation](client, keys[len(durations) % KEYS])
+            durations.append(time.perf_counter() - call_began)
+        return durations
+
+
 @click.command()
 @click.option("--seconds", type=Seconds(0.1, 600), default=3.0, show_default=True, metavar="S", help="For each test.")
 @click.option("--connections", type=click.IntRange(1, 32), default=8, show_default=True, metavar="N", help="At once.")
@@ -303,46 +374,21 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
     This puts load on the cluster. It writes keys under "replidict-bench/", and deletes them at the end. The results
     include the network and this process.
     """
-    value = encode(bytes(size))
-    operations: dict[str, Callable[[Client, bytes], object]] = {
-        "set": lambda client, key: client.request(msg.SetRequest, key, value),
-        "get": lambda client, key: client.request(msg.GetRequest, key, linearizable=True),
-        "get --local": lambda client, key: client.request(msg.GetRequest, key, linearizable=False),
-    }
-    prefix = f"replidict-bench/{secrets.token_hex(4)}"
-    finished = threading.Event()
-
-    def run(client: Client, number: int, operation: str, until: float) -> list[float]:
-        """Repeat an operation until the deadline, and return the duration of each call, in seconds."""
-        keys = [encode_key(f"{prefix}/{number}/{key}") for key in range(KEYS)]
-        durations: list[float] = []
-        while (call_began := time.perf_counter()) < until and not finished.is_set():
-            operations[operation](client, keys[len(durations) % KEYS])
-            durations.append(time.perf_counter() - call_began)
-        return durations
-
+    workload = _Workload(size)
+    plan = list(product(workload.operations, sorted({1, connections})))
     measurements = []
     with ExitStack() as stack:
         clients = [stack.enter_context(connect()) for _ in range(connections)]
         pool = stack.enter_context(ThreadPoolExecutor(connections))
-        plan = [(name, count) for name in operations for count in sorted({1, connections})]
         try:
             with progress("Bench") as show:
-                for name, count in plan:
-                    began = time.perf_counter()
-                    runs = pool.map(run, clients[:count], range(count), repeat(name), repeat(began + seconds))
-                    durations = sorted(1000 * second for each in runs for second in each)  # in milliseconds
-                    if not durations:
-                        durations = [1000 * seconds]
-                    per_second = len(durations) / (time.perf_counter() - began)
-                    p50 = durations[len(durations) // 2]
-                    p99 = durations[len(durations) * 99 // 100]
-                    measurements.append(Measured(name, count, per_second, p50, p99, durations[-1]))
+                for operation, count in plan:
+                    measurements.append(workload.measure(operation, clients[:count], pool, seconds))
                     show(len(measurements) / len(plan))
         finally:
-            finished.set()
+            workload.finished.set()
             pool.shutdown()  # wait for the threads, because each may still be writing a key
-            _delete_keys(clients[0], prefix)
+            _delete_keys(clients[0], workload.prefix)
     if as_json:
         results = [each._asdict() for each in measurements]
         print_json({"node": clients[0].address, "seconds": seconds, "size": size, "results": results})

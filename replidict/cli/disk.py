@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+from collections.abc import Iterable, Iterator
 from contextlib import nullcontext, redirect_stdout
 from dataclasses import replace
 from functools import partial
@@ -99,7 +100,7 @@ def inspect_node(location: str, entries: int, as_json: bool) -> None:
     if as_json:
         print_json(_as_dict(node))
     else:
-        print_fields(_fields(node))
+        print_fields([*_fields(node)])
         if node.entries:
             click.echo()
             _print_entries(node)
@@ -151,14 +152,13 @@ def _show_archive(location: str, as_json: bool) -> None:
     else:
         rows = [*fields.items()]
         for plural, items in lists.items():
-            rows += [(plural.removesuffix("s"), item) for item in items]
-        print_fields([(name.replace("_", " "), value) for name, value in rows])
+            rows += [(plural.removesuffix("s"), item) for item in items]  # each item gets a line
+        print_fields(_with_spaces(rows))
     if damage:
-        verdict = (
-            "the archive can't be restored"
-            if latest is None
-            else "only some states can be restored, including the latest"
-        )
+        if latest is None:
+            verdict = "the archive can't be restored"
+        else:
+            verdict = "only some states can be restored, including the latest"
         raise StorageError("\n".join([f"{verdict}:", *damage]))
     if not as_json:
         click.echo(_INTACT)
@@ -172,34 +172,39 @@ def _show_backup(snapshot: Snapshot, as_json: bool) -> None:
     if as_json:
         print_json(fields)
     else:
-        print_fields(
-            [("backup", fields.pop("path")), *((name.replace("_", " "), value) for name, value in fields.items())]
-        )
+        path = fields.pop("path")
+        print_fields([("backup", path), *_with_spaces(fields.items())])
         click.echo(_INTACT)
 
 
-def _fields(node: Inspected) -> list[tuple[str, object]]:
-    unapplied_count = node.last_index - node.applied.index
-    log_range = f"{node.first_index} to {node.last_index}, the last of term {node.last_term}"
-    return [
-        ("node", f"{node.identity.address} ({node.identity.node_id})"),
-        ("cluster", node.identity.cluster_id or "none yet: the node was waiting for others with --discover"),
-        *([("recovered", describe_recovery(node.recovered))] if node.recovered else []),
-        ("voters", " ".join(node.addresses_of(node.members.voters))),
-        ("learners", " ".join(node.addresses_of(node.members.learners)) or None),
-        ("term", node.vote.term),
-        ("voted for", node.voted_for),
-        ("log entries", log_range if node.first_index <= node.last_index else f"none, up to {node.last_index}"),
-        ("committed", f"at least {node.committed}"),
-        ("state table", f"up to {node.applied.index}: {describe_content(node.applied.rows, node.applied.revision)}"),
-        *([("", f"{unapplied_count} later log entries are not in it yet")] if unapplied_count else []),
-        *([("", "incomplete: the node had not received all of the cluster's data yet")] if node.lacks_data else []),
-        ("features", f"level {node.feature_level}"),
-        ("digest", None if node.digest is None else f"{node.digest.hex()} of the state table"),
-        ("size", f"{size(node.file_bytes)}, write-ahead log {size(node.wal_bytes)}"),
-        ("last written", f"{age(time.time() - node.written)} ago"),
-        ("integrity", "ok" if node.damage is None else "DAMAGED"),
-    ]
+def _with_spaces(fields: Iterable[tuple[str, object]]) -> list[tuple[str, object]]:
+    return [(name.replace("_", " "), value) for name, value in fields]
+
+
+def _fields(node: Inspected) -> Iterator[tuple[str, object]]:
+    yield "node", f"{node.identity.address} ({node.identity.node_id})"
+    yield "cluster", node.identity.cluster_id or "none yet: the node was waiting for others with --discover"
+    if node.recovered:
+        yield "recovered", describe_recovery(node.recovered)
+    yield "voters", " ".join(node.addresses_of(node.members.voters))
+    yield "learners", " ".join(node.addresses_of(node.members.learners)) or None
+    yield "term", node.vote.term
+    yield "voted for", node.voted_for
+    if node.first_index <= node.last_index:
+        yield "log entries", f"{node.first_index} to {node.last_index}, the last of term {node.last_term}"
+    else:
+        yield "log entries", f"none, up to {node.last_index}"
+    yield "committed", f"at least {node.committed}"
+    yield "state table", f"up to {node.applied.index}: {describe_content(node.applied.rows, node.applied.revision)}"
+    if unapplied_count := node.last_index - node.applied.index:
+        yield "", f"{unapplied_count} later log entries are not in it yet"
+    if node.lacks_data:
+        yield "", "incomplete: the node had not received all of the cluster's data yet"
+    yield "features", f"level {node.feature_level}"
+    yield "digest", None if node.digest is None else f"{node.digest.hex()} of the state table"
+    yield "size", f"{size(node.file_bytes)}, write-ahead log {size(node.wal_bytes)}"
+    yield "last written", f"{age(time.time() - node.written)} ago"
+    yield "integrity", "ok" if node.damage is None else "DAMAGED"
 
 
 def describe_recovery(recovered: schema.Recovered) -> str:
@@ -210,7 +215,9 @@ def describe_recovery(recovered: schema.Recovered) -> str:
 
 
 def _as_dict(node: Inspected) -> dict[str, object]:
-    recovery = node.recovered
+    recovery = None
+    if node.recovered is not None:
+        recovery = {name: getattr(node.recovered, name) for name in ("cluster_id", "at", "certain", "members")}
     return {
         "path": str(node.path),
         **msgspec.structs.asdict(node.identity),
@@ -235,8 +242,7 @@ def _as_dict(node: Inspected) -> dict[str, object]:
         "superseded": node.superseded,
         "refused_copy": node.refused_copy,
         "removed": node.removed,
-        "recovered": recovery
-        and {name: getattr(recovery, name) for name in ("cluster_id", "at", "certain", "members")},
+        "recovered": recovery,
         "entries": [
             {"index": entry.index, "term": entry.term, "entry": described(entry.command)} for entry in node.entries
         ],
@@ -278,19 +284,17 @@ def recover(
     Make sure that no other old node ever starts: it could continue the old cluster until the new one reaches
     it and stops it.
     """
-    new_address = None if address is None else member_of(address)
+    given_address = None if address is None else member_of(address)
     with survivors(data, others) as disks:
         with redirect_stdout(sys.stderr) if as_json else nullcontext():
             _print_survivors(disks)
             if (refusal := disks.refusal()) is not None:
                 raise refusal
             chosen = disks.chosen
-            new_address = new_address or chosen.identity.address
-            written = f"last written at {local_time(chosen.written)}"
-            click.echo(f"\nState:   {describe_state(chosen.last_revision, chosen.identity.cluster_id, written)}")
-            click.echo(f"Target:  {data.absolute()}, {describe_address(new_address)}")
-            if not ignore_archive and (archive := archive or _archive_of(disks)):
-                _compare_with_archive(disks, archive, new_address)
+            new_address = given_address or chosen.identity.address
+            _print_choice(chosen, data, new_address)
+            if not ignore_archive:
+                _compare_with_archive(disks, archive or _archive_of(disks), new_address)
             _print_consequences(disks)
         if not yes:
             _ask(f"Continue with {data}?")
@@ -307,6 +311,12 @@ def recover(
     )
 
 
+def _print_choice(chosen: Inspected, data: Path, address: str) -> None:
+    written = f"last written at {local_time(chosen.written)}"
+    click.echo(f"\nState:   {describe_state(chosen.last_revision, chosen.identity.cluster_id, written)}")
+    click.echo(f"Target:  {data.absolute()}, {describe_address(address)}")
+
+
 def describe_address(address: str) -> str:
     """Say where a new node will listen."""
     return "without a network" if address == NO_NETWORK else f"at {address}"
@@ -316,15 +326,15 @@ def _archive_of(disks: Survivors) -> str | None:
     """Return the archive that the survivors last ran with. `REPLIDICT_ARCHIVE` may add the credentials for it."""
     recorded = next(filter(None, (noted_archive(node.path) for node in disks.nodes)), None)
     from_environment = os.environ.get("REPLIDICT_ARCHIVE")
-    return (
-        from_environment
-        if from_environment and (recorded is None or shown(recorded) == shown(from_environment))
-        else recorded
-    )
+    if from_environment and (recorded is None or shown(recorded) == shown(from_environment)):
+        return from_environment
+    return recorded
 
 
-def _compare_with_archive(disks: Survivors, archive: str, address: str) -> None:
+def _compare_with_archive(disks: Survivors, archive: str | None, address: str) -> None:
     """Raise `ReplidictError` if the archive has writes that the recovery would lose, or if that can't be ruled out."""
+    if not archive:
+        return
     chosen = disks.chosen
     try:
         state = reading(archive, partial(state_at, when=None, codec=DEFAULT_CODEC))
@@ -374,11 +384,17 @@ def _print_survivors(disks: Survivors) -> None:
             node.last_index,
             f"{age(time.time() - node.written)} ago",
             " ".join(node.addresses_of(node.members.voters)),
-            "DAMAGED" if node.damage else "furthest" if node is disks.furthest else "",
+            _remark_on(node, disks),
         )
         for node in disks.nodes
     ]
     print_table(["data", "node", "last term", "last index", "written", "voters", ""], rows)
+
+
+def _remark_on(node: Inspected, disks: Survivors) -> str:
+    if node.damage:
+        return "DAMAGED"
+    return "furthest" if node is disks.furthest else ""
 
 
 def _print_warnings(node: Inspected) -> None:

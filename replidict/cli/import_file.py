@@ -8,7 +8,7 @@ import sqlite3
 import sys
 import time
 from collections.abc import Callable, Hashable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
@@ -114,17 +114,12 @@ class Checked:
     def batches(self, *, numbered: bool = False, has_token: bool = False) -> Iterator[list[msg.EncodedEntry]]:
         """Yield the entries in batches, one per command. If `numbered` is true, yield only entries that may belong
         to a stream or a queue. With a token, some keys count as several."""
-        where = "WHERE numbered" if numbered else ""
         batch: list[msg.EncodedEntry] = []
         batch_bytes = 0
         batch_weight = 0
-        rows = self._db.execute(f"SELECT key, value, ttl, job, wall FROM entry {where} ORDER BY rowid")
-        for key, value, ttl, job, wall_ms in rows:
-            if wall_ms:  # so that the entry also ends in time at feature level 5, which keeps only the ttl
-                ttl = max(min(ttl, wall_ms / 1000 - time.time()), 0.001)
-            entry = msg.EncodedEntry(key, value, ttl, job and msgspec.msgpack.decode(job, type=msg.JobDetails), wall_ms)
+        for entry in self._entries(numbered):
             entry_bytes = entry.size
-            weight = weight_of(key) if has_token else 1
+            weight = weight_of(entry.key) if has_token else 1
             if batch and (batch_weight + weight > BATCH or batch_bytes + entry_bytes > BATCH_BYTES):
                 yield batch
                 batch = []
@@ -135,6 +130,15 @@ class Checked:
             batch_weight += weight
         if batch:
             yield batch
+
+    def _entries(self, only_numbered: bool) -> Iterator[msg.EncodedEntry]:
+        where = "WHERE numbered" if only_numbered else ""
+        rows = self._db.execute(f"SELECT key, value, ttl, job, wall FROM entry {where} ORDER BY rowid")
+        for key, value, ttl, encoded_job, wall_ms in rows:
+            if wall_ms:  # so that the entry also ends in time at feature level 5, which keeps only the ttl
+                ttl = max(min(ttl, wall_ms / 1000 - time.time()), 0.001)
+            job = encoded_job and msgspec.msgpack.decode(encoded_job, type=msg.JobDetails)
+            yield msg.EncodedEntry(key, value, ttl, job, wall_ms)
 
 
 def _encoded(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tuple[bytes, bytes]:
@@ -199,7 +203,7 @@ def import_file(
     with connect() as client:
         limits = client.request(msg.GetLimitsRequest)
     with closing(Checked()) as checked:
-        try:
+        with _refusing_file(name):
             if is_table:
                 with open_table(Path(file), table, key) as source, long_ints():
                     _check(checked.add(source.entries(text_keys=bool(prefix)), prefix, limits), source.done)
@@ -207,12 +211,6 @@ def import_file(
                 with click.open_file(file, "rb") as stream, long_ints():
                     entries = _read_text(stream, limits, file, file_format, key, encoding)
                     _check(checked.add(entries, prefix, limits), _position_in(stream))
-        except MemoryError as error:
-            raise Failure(f"{name}: not enough memory to read it: split it. Nothing was changed") from error
-        except InvalidFile as error:
-            raise Failure(f"{name}: {error}. Nothing was changed") from error
-        except sqlite3.Error as error:
-            raise Failure(f"{name}: can't check it in TMPDIR: {error}. Nothing was changed") from error
         with connect() as client, unknown_if_interrupted(client):
             _check_on_node(client, checked)
             with (
@@ -222,6 +220,19 @@ def import_file(
                 revision = _write(client, checked)
             result: dict[str, object] = {"keys": checked.count, "revision": revision}
             print_result(as_json, result, f"{name}: {counted(checked.count, 'key')}, revision {revision}")
+
+
+@contextmanager
+def _refusing_file(name: str) -> Iterator[None]:
+    """Turn the errors of reading and checking a file into a `Failure` that names it."""
+    try:
+        yield
+    except MemoryError as error:
+        raise Failure(f"{name}: not enough memory to read it: split it. Nothing was changed") from error
+    except InvalidFile as error:
+        raise Failure(f"{name}: {error}. Nothing was changed") from error
+    except sqlite3.Error as error:
+        raise Failure(f"{name}: can't check it in TMPDIR: {error}. Nothing was changed") from error
 
 
 def _read_text(
@@ -277,13 +288,15 @@ def _write(client: Client, checked: Checked) -> int:
                 written += len(batch)
                 show(written / checked.count)
     except (ReplidictError, KeyboardInterrupt) as error:
-        is_unknown = isinstance(error, OutcomeUnknown) or (isinstance(error, KeyboardInterrupt) and client.wrote)
-        if not written and not is_unknown:
+        was_interrupted_after_sending = isinstance(error, KeyboardInterrupt) and client.wrote
+        is_unknown = was_interrupted_after_sending or isinstance(error, OutcomeUnknown)
+        if not written and not is_unknown:  # nothing has changed, so the error needs no addition
             raise
         error_type = type(error) if isinstance(error, DictFull | DiskFull) else OutcomeUnknown
+        how_many_more = "perhaps some" if is_unknown else "none"
+        why = str(error) or "interrupted"
         raise error_type(
-            f"{written:,} of {counted(checked.count, 'key is', 'keys are')} written, and "
-            f"{'perhaps some' if is_unknown else 'none'} of the others: {str(error) or 'interrupted'}. "
-            "It is safe to import the file again"
+            f"{written:,} of {counted(checked.count, 'key is', 'keys are')} written, and {how_many_more} of the "
+            f"others: {why}. It is safe to import the file again"
         ) from error
     return revision

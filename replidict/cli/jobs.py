@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Literal, get_args
 
 import click
@@ -100,18 +101,15 @@ def _change(client: Client, prefix: str, number: int, change: Literal["retry", "
 
 def _list(client: Client, prefix: str, state: JobState | None, as_json: bool) -> None:
     """Print the jobs of a queue, or those in one state. Without `state`, also print its schedules."""
-    parts = client.stream(msg.ListJobsRequest, prefix, state)
-    listed_jobs = [
-        (int(decode(entry.key)[-DIGITS:]), entry.value or b"", entry.job or msg.JobDetails())
-        for part in parts
-        for entry in part.entries
-    ]
+    listed_jobs = [*_jobs_of(client, prefix, state)]
     schedules = _schedules(client, prefix) if state is None else []
     if not listed_jobs and not schedules:
         _hint_at_queues(client, prefix)
     if as_json:
-        result = {"jobs": [_for_scripts(*each) for each in listed_jobs]}
-        print_json(result | {"schedules": schedules} if state is None else result)
+        result: dict[str, object] = {"jobs": [_for_scripts(*each) for each in listed_jobs]}
+        if state is None:
+            result["schedules"] = schedules
+        print_json(result)
         return
     rows = [
         (number, job.state, job.attempts, job.priority, _text(job.unique), _value(value), _text(job.error))
@@ -121,6 +119,14 @@ def _list(client: Client, prefix: str, state: JobState | None, as_json: bool) ->
     if schedules:
         click.echo()
         print_table(["schedule", "when", "last", "next"], [[*map(_text, each.values())] for each in schedules])
+
+
+def _jobs_of(client: Client, prefix: str, state: JobState | None) -> Iterator[tuple[int, bytes, msg.JobDetails]]:
+    """Yield the number, the encoded value and the details of each job."""
+    for part in client.stream(msg.ListJobsRequest, prefix, state):
+        for entry in part.entries:
+            number = int(decode(entry.key)[-DIGITS:])
+            yield number, entry.value or b"", entry.job or msg.JobDetails()
 
 
 def _schedules(client: Client, prefix: str) -> list[dict[str, str | None]]:

@@ -65,14 +65,18 @@ def get(client: Client, key: str, literal_key: bool, literal: bool, raw: bool, l
         result = {"key": for_scripts(decode_key(encoded_key)), "value": for_scripts(value)}
         print_json(result | {"type": type(value).__name__, "revision": answer.revision})
     elif raw:
-        if not isinstance(value, str | bytes | bytearray):
-            raise Failure(f"the value is of type {type(value).__name__}, which has no raw form: leave out --raw")
-        try:
-            click.echo(value.encode() if isinstance(value, str) else value, nl=False)
-        except UnicodeEncodeError as error:
-            raise Failure("the value can't be encoded as UTF-8, so it has no raw form: leave out --raw") from error
+        _print_raw(value)
     else:
         click.echo(shown(value, literal, allowed="\t\n" if is_terminal(sys.stdout) else None), color=True)
+
+
+def _print_raw(value: object) -> None:
+    if not isinstance(value, str | bytes | bytearray):
+        raise Failure(f"the value is of type {type(value).__name__}, which has no raw form: leave out --raw")
+    try:
+        click.echo(value.encode() if isinstance(value, str) else value, nl=False)
+    except UnicodeEncodeError as error:
+        raise Failure("the value can't be encoded as UTF-8, so it has no raw form: leave out --raw") from error
 
 
 def _fence(text: str) -> tuple[str, int]:
@@ -125,27 +129,39 @@ def set_value(
     with connect() as client, unknown_if_interrupted(client):
         if len(data) > MiB:  # a node disconnects a client that far exceeds its limit
             check_size("value", data, client.request(msg.GetLimitsRequest).value_bytes)
-        answer: msg.ConditionAnswer | msg.RevisionAnswer
-        if fence is not None:
-            answer = client.request(msg.SetFencedRequest, encoded_key, data, *fence, ttl, if_absent, if_revision)
-        elif ttl is not None:
-            answer = client.request(msg.SetWithTtlRequest, encoded_key, data, ttl, if_absent, if_revision)
-        elif if_revision is not None:
-            answer = client.request(msg.ReplaceRequest, encoded_key, data, if_revision)
-        elif if_absent:
-            answer = client.request(msg.AddRequest, encoded_key, data)
-        else:
-            answer = client.request(msg.SetRequest, encoded_key, data)
+        answer = _store(client, encoded_key, data, if_absent, if_revision, ttl, fence)
         was_stored = isinstance(answer, msg.RevisionAnswer) or answer.held
         result = {"revision": answer.revision} if isinstance(answer, msg.RevisionAnswer) else {}
         if as_json:
             print_json({"done": was_stored, **result})
         if not was_stored:
-            raise Failure(f"not stored: {key!r} " + ("exists" if if_absent else f"is not at revision {if_revision}"))
+            why = "exists" if if_absent else f"is not at revision {if_revision}"
+            raise Failure(f"not stored: {key!r} {why}")
         if value is not None and not literal:
             hint_at_literal(value)
         if value is None and data == encode("") and "=" in key:
             click.echo(f"Hint: the key is {brief(key)}, and its value is empty: write KEY VALUE, without =", err=True)
+
+
+def _store(
+    client: Client,
+    key: bytes,
+    data: bytes,
+    if_absent: bool,
+    if_revision: int | None,
+    ttl: float | None,
+    fence: tuple[str, int] | None,
+) -> msg.ConditionAnswer | msg.RevisionAnswer:
+    """Send the simplest request that can express these options."""
+    if fence is not None:
+        return client.request(msg.SetFencedRequest, key, data, *fence, ttl, if_absent, if_revision)
+    if ttl is not None:
+        return client.request(msg.SetWithTtlRequest, key, data, ttl, if_absent, if_revision)
+    if if_revision is not None:
+        return client.request(msg.ReplaceRequest, key, data, if_revision)
+    if if_absent:
+        return client.request(msg.AddRequest, key, data)
+    return client.request(msg.SetRequest, key, data)
 
 
 def _encode_input(connect: Callable[[], Client], literal: bool) -> bytes:
@@ -232,12 +248,7 @@ def delete(
     if prefix is not None:
         if if_revision is not None:
             raise click.UsageError("--if-revision applies to one KEY, and can't be used with --prefix")
-        if not prefix:
-            raise click.UsageError("--prefix is empty, which would be every key: give what the keys begin with")
-        count = client.request(msg.DeletePrefixRequest, prefix).count
-        print_result(as_json, {"done": True, "keys": count}, f"{counted(count, 'key')} removed")
-        if not count:
-            hint_at_prefix(prefix, f"--prefix {prefix.rstrip('*')}")
+        _delete_prefix(client, prefix, as_json)
         return
     encoded_key = encode_key(read(key or "", literal_key))
     if if_revision is None:
@@ -250,6 +261,15 @@ def delete(
         print_json({"done": was_deleted})
     if not was_deleted:
         raise Failure(failure)
+
+
+def _delete_prefix(client: Client, prefix: str, as_json: bool) -> None:
+    if not prefix:
+        raise click.UsageError("--prefix is empty, which would be every key: give what the keys begin with")
+    count = client.request(msg.DeletePrefixRequest, prefix).count
+    print_result(as_json, {"done": True, "keys": count}, f"{counted(count, 'key')} removed")
+    if not count:
+        hint_at_prefix(prefix, f"--prefix {prefix.rstrip('*')}")
 
 
 @click.command()
@@ -279,19 +299,20 @@ def keys(
     """
     encoded_after = None if after is None else encode_key(read(after, literal_key))
     pairs = _decoded(_pages(connect, values, prefix, encoded_after, limit, linearizable=not local))
-    count = 0
+    is_empty = True
     if as_json:
-        listed = [
-            {"key": for_scripts(key), "value": for_scripts(value)} if values else for_scripts(key)
-            for key, value in pairs
-        ]
-        count = len(listed)
+        listed: list[object] = []
+        for key, value in pairs:
+            json_key = for_scripts(key)
+            listed.append({"key": json_key, "value": for_scripts(value)} if values else json_key)
+        is_empty = not listed
         print_json({"entries" if values else "keys": listed})
     else:
-        for count, (key, value) in enumerate(pairs, 1):  # noqa: B007 -- it is used below
+        for key, value in pairs:
+            is_empty = False
             line = shown(key, literal)
             click.echo(f"{line}\t{shown(value, literal)}" if values else line, color=True)
-    if not count:
+    if is_empty:
         hint_at_prefix(prefix, prefix.rstrip("*") or "no PREFIX")
 
 
@@ -315,27 +336,29 @@ def _pages(
     page then starts after the last key received.
     """
     request_type: Callable[..., Asks[Any]] = msg.ListEntriesRequest if values else msg.ListKeysRequest
-    remaining = limit
-    while remaining is None or remaining > 0:
-        page_size = msg.PAGE_MAX if remaining is None else min(remaining, msg.PAGE_MAX)
-        count = 0
+    remaining = sys.maxsize if limit is None else limit
+    while remaining > 0:
+        page_size = min(remaining, msg.PAGE_MAX)
+        received = 0
         with connect() as client:
             try:
                 for part in client.stream(request_type, prefix, after, page_size, linearizable):
-                    entries = part.entries if values else [msg.EncodedEntry(key, None) for key in part.keys]
-                    # A key that was deleted during the listing has no value. It still counts towards the page.
-                    yield from (entry for entry in entries if entry.value is not None or not values)
-                    count += len(entries)
+                    if values:
+                        entries = part.entries
+                        # A key that was deleted during the listing has no value. It still counts towards the page.
+                        yield from (entry for entry in entries if entry.value is not None)
+                    else:
+                        entries = [msg.EncodedEntry(key, None) for key in part.keys]
+                        yield from entries
+                    received += len(entries)
                     after = entries[-1].key
-            except ReplidictError:
-                # Continue on a new connection only if this one was lost after it had delivered something.
-                if not client.lost or not count:
-                    raise
-            else:
-                if count < page_size:  # this was the last page
+                if received < page_size:  # this was the last page
                     return
-        if remaining is not None:
-            remaining -= count
+            except ReplidictError:
+                can_continue = client.lost and received > 0  # on a new connection
+                if not can_continue:
+                    raise
+        remaining -= received
 
 
 # -- watch ------------------------------------------------------------------------------------------------------------
@@ -373,21 +396,20 @@ def watch(
     def moved(why: str, to: str) -> None:
         click.echo(f"{why}; continuing with {to}", err=True)
 
-    without_star = (key or prefix or "").rstrip("*")
-    hint_at_prefix(key or prefix, f"--prefix {without_star}")
+    key_or_prefix = key or prefix or ""
+    hint_at_prefix(key_or_prefix, f"--prefix {key_or_prefix.rstrip('*')}")
     encoded_key = None if key is None else encode_key(read(key, literal_key))
     nodes = nodes_of(click.get_current_context().params["node"])
     addresses = nodes if isinstance(nodes, list) else []
     try:
-        for revision, events in follow(
-            connect, key=encoded_key, prefix=prefix, after=after, moved=moved, addresses=addresses
-        ):
+        changes = follow(connect, key=encoded_key, prefix=prefix, after=after, moved=moved, addresses=addresses)
+        for revision, events in changes:
             if not as_json:
                 _print(revision, events, literal)
             elif events:
                 print_json({"revision": revision, "events": [_for_scripts(event) for event in events]})
     except UnreachableError:
-        if not isinstance(nodes, list):
+        if not isinstance(nodes, list):  # it is the node of a directory
             nodes.explain_loss()
         raise
 

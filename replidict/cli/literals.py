@@ -24,7 +24,6 @@ import re
 import unicodedata
 import warnings
 from collections.abc import Callable
-from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
@@ -229,15 +228,15 @@ def shown(value: Any, as_literal: bool = False, allowed: str | None = "") -> str
     A str with control characters is shown as a literal, too, because they could confuse a terminal or a line-based
     program. `allowed` lists the control characters that are harmless; None allows them all.
     """
-    if type(value) is str and not as_literal:
-        must_escape = allowed is not None and any(
-            unicodedata.category(each) == "Cc" and each not in allowed for each in value
-        )
-        with suppress(UnicodeEncodeError):  # raised if the text has lone surrogates, which can't be printed
-            value.encode()
-            if not must_escape:
-                return value
-    return literal(value)
+    if type(value) is not str or as_literal:
+        return literal(value)
+    if allowed is not None and any(unicodedata.category(each) == "Cc" and each not in allowed for each in value):
+        return literal(value)
+    try:
+        value.encode()
+    except UnicodeEncodeError:  # the text has lone surrogates, which can't be printed
+        return literal(value)
+    return value
 
 
 def for_scripts(value: Any) -> Json:

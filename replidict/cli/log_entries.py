@@ -96,12 +96,20 @@ def _field(name: str, value: Any) -> str:
     if name == "writes":
         return _first_few(value, _operation) or "no writes"
     if name == "items":
-        return _first_few(value, lambda item: f"{_field('key', item[0])} = {_field('value', item[1])}")
+        return _first_few(value, _item)
     if isinstance(value, bytes):
+        decode = decode_key if name == "key" else DEFAULT_CODEC.decode
         try:
-            return shortened(literal((decode_key if name == "key" else DEFAULT_CODEC.decode)(value)), 40)
+            return shortened(literal(decode(value)), 40)
         except EncodingError:  # encoded by the program's own codec
             return shortened(repr(value), 40)
     if isinstance(value, list):
         return _first_few(value, str)
-    return f"{value / 1000:g} s" if name == "ttl_ms" and value is not None else shortened(literal(value))
+    if name == "ttl_ms" and value is not None:
+        return f"{value / 1000:g} s"
+    return shortened(literal(value))
+
+
+def _item(item: tuple[bytes, bytes]) -> str:
+    key, value = item
+    return f"{_field('key', key)} = {_field('value', value)}"

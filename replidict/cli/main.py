@@ -124,28 +124,24 @@ def serve(
     # The default directory is not named after the host, because the host name may change.
     directory = data if data is not None else Path(f"{name or 'node'}.replidict")
     name = name or socket.gethostname()
-    if join is not None and (bootstrap or peers):
-        raise click.UsageError("--join joins a running cluster, --bootstrap and --peer create a new one: not both")
-    if discover and (bootstrap or peers or join is not None):
-        raise click.UsageError("--discover finds the other nodes by itself: leave out --bootstrap, --peer and --join")
-    if voter_count is not None and not discover:
-        raise click.UsageError("--voter-count goes with --discover: without that, it would have no effect")
-    if no_vote and join is None and not discover:
-        raise click.UsageError("--no-vote goes with --join or --discover: founders all vote")
+    creates_cluster = bootstrap or bool(peers)
+    joins_cluster = join is not None
+    _check_membership_flags(creates_cluster, joins_cluster, bool(discover), voter_count, no_vote)
     # The arguments with which the node creates or joins its cluster.
-    membership: dict[str, Any] = {"peers": peers} if join is None else {"join": join, "voter": not no_vote}
-    for_new_node = bootstrap or peers or join is not None
+    as_founder: dict[str, Any] = {"peers": peers}
+    as_joiner: dict[str, Any] = {"join": join, "voter": not no_vote}
     if discover:
         membership = {"discover": ",".join(discover), "voter": not no_vote}
     elif (directory / FILE_NAME).exists():
-        if for_new_node:
+        if creates_cluster or joins_cluster:
             logger.info("%s: %s has a node already", name, directory)
         # An existing node checks that these addresses belong to its own cluster, or takes them as a correction.
-        membership = {"peers": peers}
-        with suppress(ReplidictError):  # an invalid address can't be checked
-            if join is not None and not is_same(join, addr):
-                membership = {"join": join, "voter": not no_vote}
-    elif not for_new_node:
+        membership = as_joiner if _is_other_node(join, addr) else as_founder
+    elif joins_cluster:
+        membership = as_joiner
+    elif creates_cluster:
+        membership = as_founder
+    else:
         raise click.UsageError(f"{directory} is new: give --bootstrap, --peer or --join, or --discover")
     try:
         from replidict.http import server
@@ -155,6 +151,25 @@ def serve(
     node = {"address": addr, "listen": listen, "leader_priority": leader_priority, **protection, **membership}
     node |= {"voter_count": voter_count, "zone": zone, "archive": archive}
     server.run(name, directory, http, http_token_file, options, node)
+
+
+def _check_membership_flags(
+    creates_cluster: bool, joins_cluster: bool, discovers: bool, voter_count: int | None, no_vote: bool
+) -> None:
+    if joins_cluster and creates_cluster:
+        raise click.UsageError("--join joins a running cluster, --bootstrap and --peer create a new one: not both")
+    if discovers and (creates_cluster or joins_cluster):
+        raise click.UsageError("--discover finds the other nodes by itself: leave out --bootstrap, --peer and --join")
+    if voter_count is not None and not discovers:
+        raise click.UsageError("--voter-count goes with --discover: without that, it would have no effect")
+    if no_vote and not (joins_cluster or discovers):
+        raise click.UsageError("--no-vote goes with --join or --discover: founders all vote")
+
+
+def _is_other_node(address: str | None, own_address: str) -> bool:
+    with suppress(ReplidictError):  # an invalid address can't be checked
+        return address is not None and not is_same(address, own_address)
+    return False
 
 
 def _options_of(flags: dict[str, Any], assignments: Iterable[str]) -> Options:

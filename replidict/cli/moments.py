@@ -78,22 +78,33 @@ def _parse_time(text: str, now: dt.datetime) -> dt.datetime:
         return dt.datetime.fromtimestamp(float(text.lstrip("@")), dt.UTC)
     if _ISO.fullmatch(text):
         return _with_offset(dt.datetime.fromisoformat(re.sub(" (?=[Z+-])", "", text)))
-    if (match := _CLOCK.fullmatch(text)) is None:
-        if re.search(r"(^|[ T])\d\d?(:\d\d)?[.,]\d", text):
-            raise _Unclear("is ambiguous: put colons between the hours, minutes and seconds, as in '03:45'")
-        raise ValueError(text)
+    if match := _CLOCK.fullmatch(text):
+        return _moment_of(match, now)
+    if re.search(r"(^|[ T])\d\d?(:\d\d)?[.,]\d", text):
+        raise _Unclear("is ambiguous: put colons between the hours, minutes and seconds, as in '03:45'")
+    raise ValueError(text)
+
+
+def _time_of_day(match: re.Match[str]) -> dt.time:
     hour = int(match["hour"])
-    zone_name = match["zone"] or ""
-    if match["half"]:
+    if half := match["half"]:
         if not 1 <= hour <= 12:
-            raise ValueError(text)
-        hour = hour % 12 + 12 * (match["half"].lower() == "pm")
-    microseconds = int((match["fraction"] or "")[:6].ljust(6, "0"))
-    clock = dt.time(hour, int(match["minute"]), int(match["second"] or 0), microseconds)
+            raise ValueError(match[0])
+        hour = hour % 12 + (12 if half.lower() == "pm" else 0)
+    fraction = match["fraction"] or ""
+    microseconds = int(fraction[:6].ljust(6, "0"))
+    return dt.time(hour, int(match["minute"]), int(match["second"] or 0), microseconds)
+
+
+def _moment_of(match: re.Match[str], now: dt.datetime) -> dt.datetime:
+    """Return the time that a match of `_CLOCK` means. The day defaults to today, and the zone to the local one."""
+    clock = _time_of_day(match)
+    zone_name = match["zone"] or ""
     zone = _parse_zone(zone_name)
     date_text = (match["date"] or "today") + (match["early_year"] or "") + (match["year"] or "")
     day = _parse_date(date_text, today=now.astimezone(zone).date())
-    return _with_offset(dt.datetime.combine(day, clock, zone), "" if zone else zone_name.upper())
+    local_abbreviation = zone_name.upper() if zone is None else ""
+    return _with_offset(dt.datetime.combine(day, clock, zone), local_abbreviation)
 
 
 def _with_colons(text: str) -> str:
@@ -125,8 +136,10 @@ def _parse_zone(name: str) -> dt.tzinfo | None:
 def _parse_date(text: str, today: dt.date) -> dt.date:
     """Parse a date in any of the known forms. Raises `_Unclear` if they disagree, as for 01/02/2026."""
     text = _WEEKDAY.sub("", text.lower().replace(",", "").removesuffix(" at"))
-    if text in ("today", "yesterday"):
-        return today - dt.timedelta(days=text == "yesterday")
+    if text == "today":
+        return today
+    if text == "yesterday":
+        return today - dt.timedelta(days=1)
     dates = set()
     for form in (*_DATES, "%m/%d/%Y", "%d/%m/%Y"):
         with suppress(ValueError):
@@ -149,7 +162,8 @@ def _with_offset(given: dt.datetime, abbreviation: str = "") -> dt.datetime:
     for fold in (0, 1):
         seconds = given.replace(fold=fold).timestamp()
         local = dt.datetime.fromtimestamp(seconds, dt.UTC).astimezone(given.tzinfo)
-        if local.timetuple()[:6] == given.timetuple()[:6] and abbreviation in ("", local.tzname()):
+        was_on_clocks = local.timetuple()[:6] == given.timetuple()[:6]  # from the year to the second
+        if was_on_clocks and abbreviation in ("", local.tzname()):
             readings[seconds] = local
     if not readings:
         raise _Unclear("doesn't exist in that time zone, because of daylight saving time: add an offset such as +01:00")

@@ -292,22 +292,24 @@ def directory_in(text: str) -> str:
 def nodes_of(option: str) -> list[str] | LocalNode:
     """Return the addresses that the value of `--node` names, or its node on this machine."""
     url_settings = _url_settings(option)
-    if url_settings.get("path") and url_settings.get("connect"):
+    url_path = url_settings.get("path")
+    if url_path and url_settings.get("connect"):
         raise click.UsageError("--node: give a URL with either a directory or connect=, not both")
-    # A directory is given either as the path of a URL, or directly.
-    if url_settings.get("path") or (not url_settings and _is_directory(option)):
+    is_bare_directory = not url_settings and _is_directory(option)
+    if url_path or is_bare_directory:
         from replidict.cli.local_node import LocalNode
 
-        return LocalNode(
-            url_settings.get("path", option),
-            {name: url_settings[name] for name in OPTION_TYPES if name in url_settings},
-        )
+        node_settings = {name: url_settings[name] for name in OPTION_TYPES if name in url_settings}
+        return LocalNode(url_path or option, node_settings)
     addresses = url_settings.get("connect", option)
     if "://" in addresses:  # it may contain a password, so it is not repeated
         raise click.UsageError(
             "--node: a URL must begin with replidict://. Or give the host and port of the node itself, not of HTTP"
         )
-    return [member_of(each.strip()) for each in addresses.split(",") if each.strip()] or [member_of(addresses)]
+    listed = [each.strip() for each in addresses.split(",") if each.strip()]
+    if not listed:
+        return [member_of(addresses)]  # raises the error that says what an address looks like
+    return [member_of(each) for each in listed]
 
 
 def _is_directory(text: str) -> bool:

@@ -93,8 +93,11 @@ CHANGING = {
 change may have been made."""
 
 
-def _is_changing(context: click.Context) -> bool:
-    """Whether this command is one of `CHANGING`, or `jobs` with an option that changes a job."""
+def _is_changing() -> bool:
+    """Whether the current command is one of `CHANGING`, or `jobs` with an option that changes a job."""
+    context = click.get_current_context(silent=True)
+    if context is None:
+        return False
     return context.info_name in CHANGING or any(context.params.get(name) is not None for name in ("retry", "cancel"))
 
 
@@ -113,29 +116,29 @@ def errors_as_messages() -> Iterator[None]:
     try:
         yield
     except ReplidictError as error:
-        status = next((status for kind, status in _STATUS if isinstance(error, kind)), NOT_DONE)
-        raise Failure(_with_flags(error), status) from error
+        raise Failure(_with_flags(error), _status_of(error)) from error
     except OSError as error:
-        context = click.get_current_context(silent=True)
-        is_changing = context is not None and _is_changing(context)
-        if error.errno == errno.EPIPE and not is_changing:  # click exits silently
+        if error.errno == errno.EPIPE and not _is_changing():  # click exits silently
             raise
-        why = f"{error.filename or 'standard output'}: {error.strerror or error}"
-        is_output_lost = error.filename is None and error.errno in (
-            errno.EPIPE,
-            errno.ENOSPC,
-            errno.EDQUOT,
-            errno.EFBIG,
-        )
-        if is_output_lost:
-            _discard_output()
-        if is_output_lost and is_changing:
-            raise Failure(f"{why}. The answer is lost, but the command may have been carried out", UNKNOWN) from error
-        raise Failure(why) from error
+        raise _failure_of(error) from error
     except KeyboardInterrupt as error:
         raise Failure("interrupted", INTERRUPTED) from error
     except ValueError as error:  # an invalid argument
         raise click.UsageError(_with_flags(error)) from error
+
+
+def _status_of(error: ReplidictError) -> int:
+    return next((status for kind, status in _STATUS if isinstance(error, kind)), NOT_DONE)
+
+
+def _failure_of(error: OSError) -> Failure:
+    """Return the failure for an error of a file. If standard output takes no more, discard what it has buffered."""
+    why = f"{error.filename or 'standard output'}: {error.strerror or error}"
+    if error.filename is None and error.errno in (errno.EPIPE, errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+        _discard_output()
+        if _is_changing():
+            return Failure(f"{why}. The answer is lost, but the command may have been carried out", UNKNOWN)
+    return Failure(why)
 
 
 @contextmanager
@@ -253,17 +256,17 @@ def print_result(as_json: bool, result: dict[str, object], words: str) -> None:
 
 def print_table(head: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     """Print a table with column names. Columns of numbers are aligned to the right."""
-    texts = [["-" if cell is None else str(cell) for cell in row] for row in rows]
-    widths = [max(map(len, column)) for column in zip(head, *texts, strict=True)]
-    is_numeric = [
-        bool(rows) and all(isinstance(row[column], int | None) for row in rows) for column in range(len(head))
-    ]
-    for line in [[name.upper() for name in head], *texts]:
-        cells = [
-            cell.rjust(width) if to_right else cell.ljust(width)
-            for cell, width, to_right in zip(line, widths, is_numeric, strict=True)
-        ]
-        click.echo("  ".join(cells).rstrip())
+    columns = [_aligned(name, cells) for name, *cells in zip(head, *rows, strict=True)]
+    for line in zip(*columns, strict=True):
+        click.echo("  ".join(line).rstrip())
+
+
+def _aligned(name: str, cells: list[object]) -> list[str]:
+    """Return the title and the cells of a column, padded to the same width."""
+    texts = [name.upper()] + ["-" if cell is None else str(cell) for cell in cells]
+    width = max(map(len, texts))
+    is_numeric = all(isinstance(cell, int | None) for cell in cells)
+    return [text.rjust(width) if is_numeric else text.ljust(width) for text in texts]
 
 
 def print_fields(fields: Sequence[tuple[str, object]], *, err: bool = False) -> None:

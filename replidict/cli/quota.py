@@ -45,35 +45,48 @@ def set_quota(
     MB and GB are powers of 1000, and MiB and GiB powers of 1024. Without --evict, a write that doesn't fit is refused.
     With it, keys beyond the quota are deleted at once.
     """
-    max_bytes = bytes_of(" ".join(words))
+    size_text = " ".join(words)
+    max_bytes = bytes_of(size_text)
     if not 0 < max_bytes < 2**63:
         raise click.UsageError("SIZE is out of range: give one such as 50MiB, or use `replidict quota remove`")
     if prefix.endswith("*"):
         raise click.UsageError(f"PREFIX is not a pattern: give {brief(prefix.rstrip('*'))}")
     if evict and not prefix:
         raise click.UsageError("PREFIX is empty, so any key could be evicted: it may be a variable that is not set")
-    may_lack_unit = evict and max_bytes < LACKS_UNIT_BELOW and "".join(words).strip()[-1].isdigit()
+    is_bare_number = size_text.strip()[-1].isdigit()
+    may_lack_unit = evict and is_bare_number and max_bytes < LACKS_UNIT_BELOW
     if may_lack_unit and max_bytes <= quotas.NO_KEY_FITS:
         raise click.UsageError("not even one key fits into SIZE, so all would be evicted: add a unit, as in 50MiB")
     with connect_without_copy(nodes_of(node), timeout, protection) as d:
-        if may_lack_unit and sum(each.used_bytes for each in d.usage(prefix)) > 10 * max_bytes:
-            raise click.UsageError(
-                f"SIZE has no unit, and would evict nearly all keys under {brief(prefix)}: write {max_bytes}MiB, or "
-                f"{max_bytes}B if you do mean bytes"
-            )
+        if may_lack_unit:
+            _refuse_evicting_nearly_all(d, prefix, max_bytes)
         used_to_evict = any(each.prefix == prefix and each.evict for each in d.quotas())
         d.set_quota(prefix, max_bytes, evict=evict)
         all_quotas = d.quotas()
     _print_quotas([each for each in all_quotas if each.prefix == prefix], as_json, done=True)
-    if nested_quotas := [each for each in all_quotas if each.prefix != prefix and each.prefix.startswith(prefix)]:
-        largest = max(nested_quotas, key=lambda each: each.used_bytes)
+    _hint_at_nested_quotas(prefix, all_quotas)
+    if used_to_evict and not evict:
+        click.echo("Hint: this quota now refuses writes. To keep evicting, set it again with --evict", err=True)
+
+
+def _refuse_evicting_nearly_all(d: ReplicatedDict[Any, Any], prefix: str, max_bytes: int) -> None:
+    used_bytes = sum(each.used_bytes for each in d.usage(prefix))
+    if used_bytes > 10 * max_bytes:
+        raise click.UsageError(
+            f"SIZE has no unit, and would evict nearly all keys under {brief(prefix)}: write {max_bytes}MiB, or "
+            f"{max_bytes}B if you do mean bytes"
+        )
+
+
+def _hint_at_nested_quotas(prefix: str, all_quotas: Sequence[Quota]) -> None:
+    nested = [each for each in all_quotas if each.prefix != prefix and each.prefix.startswith(prefix)]
+    if nested:
+        largest = max(nested, key=lambda each: each.used_bytes)
         click.echo(
             f"Hint: this doesn't limit keys that have a quota of their own, such as the {size(largest.used_bytes)} "
             f"under {brief(largest.prefix)}. `replidict quota list` shows those quotas",
             err=True,
         )
-    if used_to_evict and not evict:
-        click.echo("Hint: this quota now refuses writes. To keep evicting, set it again with --evict", err=True)
 
 
 @quota_commands.command("list")

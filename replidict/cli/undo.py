@@ -16,7 +16,7 @@ from typing import IO, Any
 import click
 from click.core import ParameterSource
 
-from replidict.api.archive import Archive, is_foreign, reverting
+from replidict.api.archive import Archive, Past, is_foreign, reverting
 from replidict.api.internals import core_of
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.calls.revert import Deviation
@@ -76,13 +76,9 @@ def history(archive: str, key: str | None, prefix: str | None, literal_key: bool
     """
     if (key is None) == (prefix is None):
         raise click.UsageError("give either a KEY or --prefix. For all keys, give --prefix ''")
-    hint_at_prefix(key or prefix, f"--prefix {shlex.quote((key or prefix or '').rstrip('*'))}")
-    is_wanted: Callable[[Hashable], bool] = partial(_has_prefix, prefix or "")
-    if key is not None:
-        try:
-            is_wanted = {canonical_key_of(read(key, literal_key))}.__contains__
-        except TypeError as error:
-            raise click.UsageError(f"{key!r} can't be a key: {error}") from None
+    key_or_prefix = key or prefix or ""
+    hint_at_prefix(key_or_prefix, f"--prefix {shlex.quote(key_or_prefix.rstrip('*'))}")
+    is_wanted = partial(_has_prefix, key_or_prefix) if key is None else _matcher_for(key, literal_key)
     with tempfile.TemporaryFile("w+", encoding="utf-8") as lines:
         listing = _Listing(lines, is_wanted, of_keys=key is None, as_json=as_json)
         with progress("Reading") as show:
@@ -94,11 +90,26 @@ def history(archive: str, key: str | None, prefix: str | None, literal_key: bool
             advice = "" if key is None or literal_key else ". For all keys that begin with that, use --prefix"
             raise Failure(f"the archive has no version of {what}{advice}")
         listing.print()
-    if (revision_before := listing.last.before) is not None and not as_json:
+    if not as_json:
+        _hint_at_state_before(listing.last)
+
+
+def _hint_at_state_before(last_change: StoredVersion) -> None:
+    if last_change.before is None:
+        return
+    if last_change.before == last_change.revision - 1:
         state = "the state just before the last change"
-        if revision_before != listing.last.revision - 1:
-            state = "the last state before a restore or a gap. The archive lacks the state just before the last change"
-        click.echo(f"Hint: --at {revision_before} is {state}", err=True)
+    else:
+        state = "the last state before a restore or a gap. The archive lacks the state just before the last change"
+    click.echo(f"Hint: --at {last_change.before} is {state}", err=True)
+
+
+def _matcher_for(key: str, literal_key: bool) -> Callable[[Hashable], bool]:
+    """Return a function that tells whether a stored key is the one that the user has given."""
+    try:
+        return {canonical_key_of(read(key, literal_key))}.__contains__
+    except TypeError as error:
+        raise click.UsageError(f"{key!r} can't be a key: {error}") from None
 
 
 def _has_prefix(prefix: str, key: Hashable) -> bool:
@@ -111,7 +122,8 @@ class _Listing:
     def __init__(self, lines: IO[str], wanted: Callable[[Hashable], bool], of_keys: bool, as_json: bool) -> None:
         self._lines = lines
         self._wanted = wanted
-        self._of_keys = of_keys
+        self._of_keys = of_keys  # a listing of a prefix shows the keys, and a listing of one key shows its values
+        self._column = "key" if of_keys else "value"
         self._as_json = as_json
         self.last: StoredVersion | None = None
 
@@ -126,25 +138,29 @@ class _Listing:
         return key_history.gaps
 
     def _add(self, version: StoredVersion) -> None:
-        """Write one change to the temporary file: as the final JSON, or as a table row for `_rows`. A listing of a
-        prefix (`_of_keys`) shows the key that has changed, and a listing of one key shows its value."""
+        """Write one change to the temporary file: as the final JSON, or as a table row for `_rows`."""
         self.last = version
         key, revision, written_at, kind, encoded_value, _ = version
-        key_or_value: object = decode_key(key)
-        if not self._of_keys:
-            key_or_value = None if encoded_value is None else self._decode(key_or_value, encoded_value)
+        key_or_value = self._key_or_value(key, encoded_value)
         if self._as_json:
             iso_time = None if written_at is None else dt.datetime.fromtimestamp(written_at, dt.UTC).isoformat()
-            fields = {"revision": revision, "time": iso_time, "kind": kind}
-            line = to_json(fields | {"key" if self._of_keys else "value": for_scripts(key_or_value)})
+            fields = {"revision": revision, "time": iso_time, "kind": kind, self._column: for_scripts(key_or_value)}
+            line = to_json(fields)
         else:
-            text = ""
-            if self._of_keys:
-                text = shown(key_or_value)
-            elif kind == "set":
-                text = shortened(shown(key_or_value))
+            text = self._cell(key_or_value, kind)
             line = json.dumps([revision, written_at and local_time(written_at), kind, text])
         print(line, file=self._lines)
+
+    def _key_or_value(self, encoded_key: bytes, encoded_value: bytes | None) -> object:
+        key = decode_key(encoded_key)
+        if self._of_keys:
+            return key
+        return None if encoded_value is None else self._decode(key, encoded_value)
+
+    def _cell(self, key_or_value: object, kind: str) -> str:
+        if self._of_keys:
+            return shown(key_or_value)
+        return shortened(shown(key_or_value)) if kind == "set" else ""
 
     def print(self) -> None:
         """Print what was gathered."""
@@ -155,7 +171,7 @@ class _Listing:
             return
         rows = self._rows()
         while table := [*islice(rows, TABLE_ROWS)]:
-            print_table(("revision", "time", "kind", "key" if self._of_keys else "value"), table)
+            print_table(("revision", "time", "kind", self._column), table)
 
     def _rows(self) -> Iterator[list[object]]:
         """Yield the rows of the table. Of a change to many keys, only the first `LISTED` are shown."""
@@ -208,31 +224,38 @@ def revert(
         target_node = status.address or core.runner.path
         target = f"{keys} of the cluster {status.cluster_id}, through {target_node}"
         _print_choice(past._state.source.name, when, past._state.describe(), target)
-        only_adds = _source_of_node() is ParameterSource.COMMANDLINE and not (counts.changed or counts.deleted)
-        if not (other_cluster or only_adds) and is_foreign(core, past, plan.revision):
+        only_adds = not counts.changed and not counts.deleted
+        names_node = _source_of_node() is ParameterSource.COMMANDLINE
+        may_be_foreign = other_cluster or (names_node and only_adds)
+        if not may_be_foreign and is_foreign(core, past, plan.revision):
             raise Failure(
                 f"{past._state.source.name} belongs to another cluster than the node {target_node}, so nothing was "
                 f"written. It would add {counted(counts.added, 'key')} there, change {counts.changed:,} and delete "
                 f"{counts.deleted:,}. Check --node and REPLIDICT_NODE. If you do mean that cluster, add --other-cluster"
             )
-        if isinstance(when, dt.datetime) and past._state.is_at_end and plan.differences:
-            raise Failure(
-                f"the archive ends at revision {past.revision}, and lacks later writes, which may be older than that "
-                f"time. Read the directory of a healthy member, or give --at {past.revision} to go back that far"
-            )
-        if not dry_run:
+        if plan.differences:
+            _refuse_time_beyond_archive(when, past)
+        if dry_run:
+            core.run(plan.rehearse, timeout)
+            if not as_json:
+                _list(plan.differences)
+        else:
             if plan.differences:
                 click.echo(f"Hint: --at {plan.revision} undoes this, in the history of the target", err=True)
             with _explaining_failure(), progress("Writing") as show:
                 core.run(plan.write, timeout, show)
-        else:
-            core.run(plan.rehearse, timeout)
-            if not as_json:
-                _list(plan.differences)
     summary = f"{counts.added:,} added, {counts.changed:,} changed, {counts.deleted:,} deleted"
     verb = "Would revert" if dry_run else "Reverted"
     result = {"revision": past.revision, **counts._asdict(), "dry_run": dry_run}
     print_result(as_json, result, f"{verb} to revision {past.revision}: {summary}")
+
+
+def _refuse_time_beyond_archive(when: When, past: Past) -> None:
+    if isinstance(when, dt.datetime) and past._state.is_at_end:
+        raise Failure(
+            f"the archive ends at revision {past.revision}, and lacks later writes, which may be older than that "
+            f"time. Read the directory of a healthy member, or give --at {past.revision} to go back that far"
+        )
 
 
 @contextmanager
@@ -263,21 +286,21 @@ def _open(archive: str, node: str, timeout: float, protection: Protection) -> Re
     """Open the dict of `--node` or, if that was not typed, of the directory that is the archive. `REPLIDICT_NODE` may
     have been exported for another cluster, so it counts only if the directory's node can't be used."""
     path = expand_home(archive)
-    address = None if _source_of_node() is ParameterSource.COMMANDLINE else directory.member_of(path)
+    source = _source_of_node()
+    address = None if source is ParameterSource.COMMANDLINE else directory.member_of(path)
     if address is None:
         return connect_without_copy(nodes_of(node), timeout, protection)
-    env_names_other_node = (
-        _source_of_node() is ParameterSource.ENVIRONMENT and node != address and not _is_this_directory(node, path)
-    )
-    try:
-        if address == NO_NETWORK:
-            d = _open_directory(path, timeout)
-        else:
+    is_from_environment = source is ParameterSource.ENVIRONMENT
+    env_names_other_node = is_from_environment and node != address and not _is_this_directory(node, path)
+    if address == NO_NETWORK:
+        d = _open_directory(path, timeout)
+    else:
+        try:
             d = connect_without_copy([address], timeout, protection)
-    except ReplidictError:
-        if address == NO_NETWORK or not env_names_other_node:
+        except ReplidictError:
+            if env_names_other_node:
+                return connect_without_copy(nodes_of(node), timeout, protection)
             raise
-        return connect_without_copy(nodes_of(node), timeout, protection)
     if env_names_other_node:
         click.echo(
             f"Hint: REPLIDICT_NODE is not used, because {path} has its own node. To use it, pass --node", err=True

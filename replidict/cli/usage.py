@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import warnings
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 
 import click
 from msgspec.structs import asdict
@@ -18,7 +18,7 @@ from replidict.cli.output import Failure, print_json, print_table, shortened, si
 from replidict.client.rpc import Client, UnreachableError
 from replidict.errors import AccessDenied, ReplidictError, counted, printable
 from replidict.messages import client_messages as msg
-from replidict.status import ProgramInfo, Quota, busiest_first
+from replidict.status import ProgramInfo, Quota, Usage, busiest_first
 
 ROWS_MAX = 40
 """How many prefixes the table has. With more, the largest would scroll off the screen."""
@@ -45,19 +45,18 @@ def usage(prefix: str, as_json: bool, node: str, timeout: float, protection: Pro
             click.echo("Hint: this node has no leader now, so these sizes may be out of date", err=True)
     if as_json:
         print_json({"usage": [*map(asdict, groups)]})
-        return
+    else:
+        _print_usage(prefix, groups, quotas)
+
+
+def _print_usage(prefix: str, groups: Sequence[Usage], quotas: list[Quota]) -> None:
     total = sum(each.used_bytes for each in groups)
-    catch_all_prefix = prefix if len(groups) > 1 else None  # this row lacks the keys of the other rows
-    rows = [
-        (
-            _named(each.prefix) + (" (other keys)" if each.prefix == catch_all_prefix else ""),
-            each.keys,
-            size(each.used_bytes),
-            f"{each.used_bytes / total:.0%}",
-            _limit(quotas, each.prefix, is_whole=each.prefix != catch_all_prefix),
-        )
-        for each in groups[:ROWS_MAX]
-    ]
+    rows = []
+    for group in groups[:ROWS_MAX]:
+        is_whole = group.prefix != prefix or len(groups) == 1  # the row of `prefix` lacks the keys of the other rows
+        name = _named(group.prefix) + ("" if is_whole else " (other keys)")
+        share = f"{group.used_bytes / total:.0%}"
+        rows.append((name, group.keys, size(group.used_bytes), share, _limit(quotas, group.prefix, is_whole)))
     print_table(["prefix", "keys", "size", "share", "quota"], rows)
     if hidden_groups := groups[ROWS_MAX:]:
         keys = sum(each.keys for each in hidden_groups)
@@ -103,6 +102,29 @@ def clients(connect: Callable[..., Client], as_json: bool) -> None:
     If a member can't be asked, a warning says so, and --json has it under "missing". This command needs the cluster's
     secret or a certificate.
     """
+    answers = _ask_all_members(connect)
+    programs: list[ProgramInfo] = []
+    missing = []
+    for address, answer in answers.items():
+        try:
+            programs += answer.result()
+        except AccessDenied:
+            raise
+        except ReplidictError as error:
+            missing.append({"node": address, "error": str(error)})
+            click.echo(printable(f"Warning: the programs of {address} are missing: {error}", 1000), err=True)
+    if len(missing) == len(answers):
+        raise Failure("no member has listed its programs")
+    programs = busiest_first(programs)
+    if as_json:
+        print_json({"clients": [*map(dataclasses.asdict, programs)], "missing": missing})
+        return
+    rows = [(shown(each.name), each.node, each.release, _access(each), each.reads, each.writes) for each in programs]
+    print_table(["program", "node", "release", "access", "reads", "writes"], rows)
+
+
+def _ask_all_members(connect: Callable[..., Client]) -> dict[str, Future[list[ProgramInfo]]]:
+    """Ask all members for their programs at once. Returns the finished calls, by address."""
     with connect() as first_client:
         status = first_client.request(msg.GetStatusRequest).status
 
@@ -116,25 +138,7 @@ def clients(connect: Callable[..., Client], as_json: bool) -> None:
 
         addresses = [first_client.node_address, *status.peers]
         with ThreadPoolExecutor(len(addresses)) as pool:
-            answers = {address: pool.submit(ask, address) for address in addresses}
-    programs: list[ProgramInfo] = []
-    missing = []
-    for address, answer in answers.items():
-        try:
-            programs += answer.result()
-        except AccessDenied:
-            raise
-        except ReplidictError as error:
-            missing.append({"node": address, "error": str(error)})
-            click.echo(printable(f"Warning: the programs of {address} are missing: {error}", 1000), err=True)
-    if len(missing) == len(addresses):
-        raise Failure("no member has listed its programs")
-    programs = busiest_first(programs)
-    if as_json:
-        print_json({"clients": [*map(dataclasses.asdict, programs)], "missing": missing})
-        return
-    rows = [(shown(each.name), each.node, each.release, _access(each), each.reads, each.writes) for each in programs]
-    print_table(["program", "node", "release", "access", "reads", "writes"], rows)
+            return {address: pool.submit(ask, address) for address in addresses}
 
 
 def _access(program: ProgramInfo) -> str:
