@@ -220,22 +220,24 @@ class Endpoints:
         """Answer a GET or HEAD with the key's value, or with 304 if `If-None-Match` matches its revision."""
         reading = reading_of(parameters_of(request, _READING))
         condition = condition_of(request)
+        caller = caller_of(request)
         await catch_up(self._aio, *reading)
         entry = await self._values.stored.aio.versioned(key, timeout=reading.timeout)
-        await caller_of(request).check_valid()  # the token may have been revoked during the wait
-        caller_of(request).check_room()  # refuse a token whose clients have too many unread responses
-        if condition is not None and not condition.holds(None if entry is None else entry.revision):
-            if not condition.negated or entry is None:  # `negated` means If-None-Match
-                raise _precondition_failed(key, condition)
-            return Response(status_code=304, headers=_headers(entry.revision))
+        await caller.check_valid()  # the token may have been revoked during the wait
+        caller.check_room()  # refuse a token whose clients have too many unread responses
+        revision = None if entry is None else entry.revision
+        if condition is not None and not condition.holds(revision):
+            if condition.negated and revision is not None:  # If-None-Match: the client has this value already
+                return Response(status_code=304, headers=_headers(revision))
+            raise _precondition_failed(key, condition)
         if entry is None:
             raise _key_absent(key)
         data = entry.value
         values = self._values
         # If there are access tokens, refuse a huge int, because converting it to digits would pause the node.
-        limits_int_size = caller_of(request).untrusted
+        limits_int_size = caller.untrusted
         body, content_type = await values.convert([data], lambda: body_of(values.decode(key, data), limits_int_size))
-        caller_of(request).check_room()
+        caller.check_room()
         ttl_header = {} if entry.ttl is None else {"Expires-In": f"{entry.ttl:.3f}"}
         return Response(body, headers=_headers(entry.revision) | ttl_header | {"Content-Type": content_type})
 
@@ -246,29 +248,30 @@ class Endpoints:
         ttl = ttl_of(parameters)
         parses_json = is_json(parameters)
         condition = condition_of(request)
-        if {coding.lower() for coding in request.headers.getlist("Content-Encoding")} - {"identity"}:
-            raise Problem(
-                "content-encoding", "compressed bodies are not supported: the value would be stored compressed"
-            )
-        if "Content-Range" in request.headers:
-            raise Problem("bad-argument", "Content-Range: a value can only be stored as a whole")
-        aio = self._aio
+        _refuse_encoded_or_partial_body(request)
         async with self._bodies.read(request, is_json=parses_json) as body:
             value = json_value_of(body) if parses_json else value_of(body, request.headers.get("Content-Type", ""))
-            revision: int | None = None
             if condition is None:
-                revision = await _written(aio.set(key, value, ttl=ttl, timeout=timeout))
-            elif not condition.negated:  # If-Match
-                if (expected := condition.revision) is not None:
-                    revision = await _written(aio.set_if(key, value, revision=expected, ttl=ttl, timeout=timeout))
-            elif not condition.tags:  # If-None-Match: *
-                revision = await _written(aio.set_if(key, value, revision=None, ttl=ttl, timeout=timeout))
+                revision = await _written(self._aio.set(key, value, ttl=ttl, timeout=timeout))
             else:
-                raise Problem("any-revision", "a PUT takes If-None-Match: * (only if absent), or If-Match")
-        if condition is not None and revision is None:
-            raise _precondition_failed(key, condition)
+                revision = await self._set_if(key, value, condition, ttl, timeout)
         created = condition is not None and condition.negated
         return Response(status_code=201 if created else 204, headers={"ETag": f'"{revision}"'})
+
+    async def _set_if(self, key: str, value: Any, condition: Condition, ttl: float | None, timeout: float) -> int:
+        """Store a value, and return its revision. Raises `Problem` if the condition doesn't hold."""
+        if not condition.negated:  # If-Match
+            expected = condition.revision
+            if expected is None:  # no key can have this ETag
+                raise _precondition_failed(key, condition)
+        elif not condition.tags:  # If-None-Match: *
+            expected = None  # the key must be absent
+        else:
+            raise Problem("any-revision", "a PUT takes If-None-Match: * (only if absent), or If-Match")
+        revision = await _written(self._aio.set_if(key, value, revision=expected, ttl=ttl, timeout=timeout))
+        if revision is None:
+            raise _precondition_failed(key, condition)
+        return revision
 
     async def _delete(self, request: Request, key: str) -> Response:
         """Delete a key. With `If-Match`, delete it only if it has that revision."""
@@ -330,14 +333,7 @@ class Endpoints:
     def _page(self, prefixes: Sequence[str], after: str | None, limit: int) -> bytes:
         """Return one page of keys as JSON, sorted by code point. The member `next` is the page's last key, which the
         client passes as `after` to get the next page. On the last page, `next` is null."""
-        keys: list[str] = []
-        for prefix in prefixes:
-            while keys_needed := limit + 1 - len(keys):  # one extra key shows whether there is another page
-                batch = texts_in_order(self._dict, prefix, after, keys_needed)
-                keys += filter(is_utf8, batch)
-                if len(batch) < keys_needed:
-                    break
-                after = batch[-1]
+        keys = self._first_keys(prefixes, after, limit + 1)  # one extra key shows whether there is another page
         size = 0
         count = 0
         while count < min(len(keys), limit) and size <= MAX_PAGE_BYTES:
@@ -345,6 +341,18 @@ class Endpoints:
             count += 1
         next_key = keys[count - 1] if count < len(keys) else None
         return json.dumps({"keys": keys[:count], "next": next_key}, ensure_ascii=False).encode() + b"\n"
+
+    def _first_keys(self, prefixes: Sequence[str], after: str | None, count: int) -> Sequence[str]:
+        """Return up to `count` keys under these prefixes. Keys that have no URL are skipped."""
+        keys: list[str] = []
+        for prefix in prefixes:
+            while keys_needed := count - len(keys):
+                batch = texts_in_order(self._dict, prefix, after, keys_needed)
+                keys += filter(is_utf8, batch)
+                if len(batch) < keys_needed:  # this prefix has no more
+                    break
+                after = batch[-1]
+        return keys
 
     # -- the node -----------------------------------------------------------------------------------------------------
 
@@ -421,10 +429,8 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
         app = FastAPI()
         app.mount("/replidict", replidict.http.asgi(d, token=token))
     """
-    if token is not None and (not isinstance(token, str) or not (token := token.strip())):
-        raise ValueError("token= must be a non-empty str: anyone could send an empty one")
-    if token is not None and is_token(token):
-        raise ValueError(f"token=: {NOT_FOR_THE_PORT}")
+    if token is not None:
+        token = _checked_token(token)
     d = without_type(dict_of(d))
     values = StoredValues(d)
     endpoints = Endpoints(d, values)
@@ -461,6 +467,22 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
     )
     app.router.redirect_slashes = False  # a client that doesn't follow a redirect could mistake it for success
     return app
+
+
+def _checked_token(token: object) -> str:
+    """Return the server's own token without surrounding whitespace. Raises `ValueError` if it can't be used."""
+    if not isinstance(token, str) or not token.strip():
+        raise ValueError("token= must be a non-empty str: anyone could send an empty one")
+    if is_token(token):
+        raise ValueError(f"token=: {NOT_FOR_THE_PORT}")
+    return token.strip()
+
+
+def _refuse_encoded_or_partial_body(request: Request) -> None:
+    if any(coding.lower() != "identity" for coding in request.headers.getlist("Content-Encoding")):
+        raise Problem("content-encoding", "compressed bodies are not supported: the value would be stored compressed")
+    if "Content-Range" in request.headers:
+        raise Problem("bad-argument", "Content-Range: a value can only be stored as a whole")
 
 
 def _refuse_condition(request: Request) -> None:

@@ -254,8 +254,10 @@ class LimitedConnection(H11Protocol):
         `CHECK_SECONDS`."""
         self._check = self.loop.call_later(CHECK_SECONDS, self._check_client)
         unsent = self.transport.get_write_buffer_size()
-        if unsent < self._unsent or (self._responding and not unsent):
-            self._waiting_since = self.loop.time()  # the client has read some or all of what was sent
+        has_read_some = unsent < self._unsent
+        has_read_all = self._responding and not unsent
+        if has_read_some or has_read_all:
+            self._waiting_since = self.loop.time()
         self._unsent = unsent
         waited = self.loop.time() - self._waiting_since
         if unsent > 0:
@@ -265,11 +267,15 @@ class LimitedConnection(H11Protocol):
             if waited > self.config.timeout_keep_alive:  # uvicorn's own timer runs only right after a response
                 self.transport.close()
         elif waited > HEAD_SECONDS and not self.transport.is_closing():
-            # A client that is still sending after its refusal or its answer can't be sent another response.
-            if self._refused or (self._answered and self.conn.their_state is not h11.IDLE):
-                self._reset()
-            elif self.cycle is None or self._answered:
-                self._refuse(Problem("request-too-slow", f"no request came within {HEAD_SECONDS:g} s"))
+            self._end_slow_request()
+
+    def _end_slow_request(self) -> None:
+        """Disconnect a client that is still sending, unless the application is handling its request."""
+        is_sending_after_answer = self._answered and self.conn.their_state is not h11.IDLE
+        if self._refused or is_sending_after_answer:  # it can't be sent another response
+            self._reset()
+        elif self.cycle is None or self._answered:  # the head of its next request is incomplete
+            self._refuse(Problem("request-too-slow", f"no request came within {HEAD_SECONDS:g} s"))
 
     def _reset(self) -> None:
         """Reset the connection, and discard data that the client has not read."""

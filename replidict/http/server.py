@@ -60,15 +60,9 @@ TOKEN_MIN_BYTES = 8
 def listening(address: str) -> socket.socket:
     """Return a socket bound to an address: `":port"` (on loopback), `"host:port"` or `"[::1]:port"`. Raises
     `ReplidictError` if the address is invalid or can't be bound."""
-    host, colon, port = address.rpartition(":")
-    if host.startswith("[") and host.endswith("]"):
-        host = usable_host(host[1:-1])
-    elif ":" in host:
-        raise ReplidictError(f"bad address {address!r}: an IPv6 address goes in brackets, as in '[::1]:8001'")
-    if not colon or not (port.isascii() and port.isdigit() and int(port) < 65536):
-        raise ReplidictError(f"bad address {address!r}: must be ':8001' or 'host:8001'")
+    host, port = _host_and_port(address)
     try:
-        infos = socket.getaddrinfo(host or "127.0.0.1", int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except (OSError, UnicodeError) as error:  # UnicodeError: a label of the host name is empty or too long
         raise ReplidictError(f"can't listen on {address}: {error}") from error
     family, _, _, _, target = min(infos, key=lambda each: each[0] != socket.AF_INET)  # prefer IPv4 for localhost
@@ -83,6 +77,18 @@ def listening(address: str) -> socket.socket:
         sock.close()
         raise ReplidictError(f"can't listen on {address}: {error}") from error
     return sock
+
+
+def _host_and_port(address: str) -> tuple[str, int]:
+    host, colon, port = address.rpartition(":")
+    if host.startswith("[") and host.endswith("]"):
+        host = usable_host(host[1:-1])
+    elif ":" in host:
+        raise ReplidictError(f"bad address {address!r}: an IPv6 address goes in brackets, as in '[::1]:8001'")
+    is_number = port.isascii() and port.isdigit()
+    if not (colon and is_number and int(port) < 65536):
+        raise ReplidictError(f"bad address {address!r}: must be ':8001' or 'host:8001'")
+    return host or "127.0.0.1", int(port)
 
 
 def token_of(file: Path | None) -> str | None:
@@ -127,7 +133,8 @@ class _Server(uvicorn.Server):
         def handle_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
             """Handle an error that asyncio reports. If connections can't be accepted, there may be thousands of errors
             per second, so only a few of them are logged."""
-            if isinstance(error := context.get("exception"), OSError) and "accept" in context["message"]:
+            error = context.get("exception")
+            if isinstance(error, OSError) and "accept" in context["message"]:
                 _log_throttle.log("accept", clock(), f"can't accept connections: {error.strerror}")
             else:
                 loop.default_exception_handler(context)
@@ -333,7 +340,9 @@ def _hand_over(d: ReplicatedDict[Any, Any]) -> list[tuple[int, str]]:
     """Transfer leadership if this node has it. Returns the lines to log, with their levels. They are logged after the
     node is closed, because logging may block."""
     status = d.status()
-    if not (status.is_leader and status.peers) or status.standbys:  # with a standby, `close` hands over instead
+    if not status.is_leader or not status.peers:
+        return []
+    if status.standbys:  # `close` hands over instead
         return []
     try:
         d.transfer_leadership(timeout=HAND_OVER_SECONDS)

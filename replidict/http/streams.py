@@ -116,21 +116,19 @@ class Watches:
     async def watch(self, request: Request) -> Response:
         """GET /watch: open a stream of the changes that the caller may see, after a revision or from now on."""
         parameters = parameters_of(request, {"prefix", "after"})
-        after = request.headers.get("Last-Event-ID", parameters.get("after"))
-        if after is not None and not (after.isascii() and after.isdigit() and len(after) < 19):
-            raise Problem("bad-argument", f"after={after[:40]!r}: must be a revision, such as the id of an event")
+        after = _revision_of(request.headers.get("Last-Event-ID", parameters.get("after")))
         if request.method == "HEAD":
             return Response(headers=HEADERS, media_type=MEDIA_TYPE)
         await catch_up(self._dict.aio)  # an attached process may have to wait for its copy of the dict
         caller = caller_of(request)
         prefix = parameters.get("prefix", "")
-        watch = self._dict.aio.watch(prefix=prefix, after=None if after is None else int(after))
+        watch = self._dict.aio.watch(prefix=prefix, after=after)
         if not self._streams.take(caller.token_id, MAX_WATCHES):
             watch.close()
             raise Problem(
                 "busy", f"{self._streams.total} clients watch this node, which is the limit: try another node"
             )
-        if caller.visible(prefix) != [prefix]:
+        if caller.visible(prefix) != [prefix]:  # its token allows only some of these keys
             limit_to(watch, caller.sees_key)
         return EventStream(self._events(watch, caller), partial(self._streams.give_back, caller.token_id))
 
@@ -142,29 +140,33 @@ class Watches:
             change = await watch.next(seconds if caller.token_id is None else min(seconds, CHECK_SECONDS))
             await caller.check_valid()
             if change is not None:
-                caller.check_room()  # refuse a token whose clients have too many unread responses
-                encoded = (
-                    data for event in change.events for data in (event.value, event.previous) if data is not None
-                )
-                data = await self._values.convert(
-                    encoded, partial(_change_as_json, change, self._values.decode, caller.untrusted)
-                )
-                caller.check_room()
-                return f"id: {change.revision}\ndata: {data}\n\n"
-            if (seconds := deadline - time.monotonic()) <= 0:
+                return await self._event_of(change, caller)
+            seconds = deadline - time.monotonic()
+            if seconds <= 0:
                 return None
+
+    async def _event_of(self, change: Change[str, bytes], caller: Caller) -> str:
+        caller.check_room()  # refuse a token whose clients have too many unread responses
+        encoded = (data for event in change.events for data in (event.value, event.previous) if data is not None)
+        as_json = partial(_change_as_json, change, self._values.decode, caller.untrusted)
+        text = await self._values.convert(encoded, as_json)
+        caller.check_room()
+        return f"id: {change.revision}\ndata: {text}\n\n"
 
     async def _events(self, watch: Watch[str, Any], caller: Caller) -> AsyncGenerator[str]:
         """Yield the events of one stream. If an error ends the stream, the last event says why."""
-        last_id = -1
+        last_id: int | None = None
         try:
             async with watch:
                 while True:
-                    event = await self._next_event(watch, caller, 0 if last_id < 0 else HEARTBEAT_SECONDS)
+                    seconds = 0 if last_id is None else HEARTBEAT_SECONDS  # the first event is sent at once
+                    event = await self._next_event(watch, caller, seconds)
                     if event is not None:
                         yield event
-                    else:  # a heartbeat, with an id if the revision has changed, so that the client resumes there
-                        yield ":\n\n" if watch.revision == last_id else f":\nid: {watch.revision}\n\n"
+                    elif watch.revision != last_id:
+                        yield f":\nid: {watch.revision}\n\n"  # a heartbeat that tells the client where to resume
+                    else:
+                        yield ":\n\n"
                     last_id = watch.revision
         except HistoryLost as lost:
             yield f"event: history-lost\ndata: {json.dumps({'oldest': lost.oldest, 'current': lost.current})}\n\n"
@@ -176,6 +178,14 @@ class Watches:
             yield f": {problem}\n\n"
         except ReplidictError:
             yield ": this node has stopped\n\n"
+
+
+def _revision_of(text: str | None) -> int | None:
+    if text is None:
+        return None
+    if not (text.isascii() and text.isdigit() and len(text) < 19):
+        raise Problem("bad-argument", f"after={text[:40]!r}: must be a revision, such as the id of an event")
+    return int(text)
 
 
 def _change_as_json(change: Change[str, bytes], decode: Callable[[object, bytes], Any], untrusted: bool) -> str:
