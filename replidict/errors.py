@@ -410,13 +410,17 @@ def _is_handler(frame: FrameType, caller: FrameType) -> bool:
     """
     code = frame.f_code
     variables = frame.f_locals
-    names = code.co_varnames[: code.co_argcount + bool(code.co_flags & _CO_VARARGS)]
+    has_varargs = bool(code.co_flags & _CO_VARARGS)
+    argument_count = code.co_argcount + 1 if has_varargs else code.co_argcount
+    names = code.co_varnames[:argument_count]
     if any(name not in variables for name in names):  # it has deleted its unused arguments
-        return any(getattr(signal.getsignal(each), "__code__", None) is code for each in signal.valid_signals())
+        installed_handlers = map(signal.getsignal, signal.valid_signals())
+        return any(getattr(handler, "__code__", None) is code for handler in installed_handlers)
     arguments = [variables[name] for name in names]
-    if code.co_flags & _CO_VARARGS and type(arguments[-1]) is tuple:
-        arguments += arguments.pop()  # flatten `*args`
-    return any(isinstance(number, int) and each is caller for number, each in pairwise(arguments))
+    if has_varargs and type(arguments[-1]) is tuple:
+        varargs = arguments.pop()
+        arguments.extend(varargs)
+    return any(isinstance(first, int) and second is caller for first, second in pairwise(arguments))
 
 
 _CO_VARARGS: Final = 4  # as in `inspect`, which is slow to import

@@ -58,6 +58,19 @@ def as_seconds(duration: Other | timedelta) -> Other | float:
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
+def _has_type(value: object, types: tuple[type, ...]) -> bool:
+    """Like `isinstance`, but a bool does not count as an int."""
+    return bool in types if isinstance(value, bool) else isinstance(value, types)
+
+
+def _check_range(name: str, number: float) -> None:
+    may_be_zero = name in MAY_BE_ZERO
+    if 0 < number < 2**40 or (may_be_zero and number == 0):
+        return
+    allowed = "0 or a positive" if may_be_zero else "a positive"
+    raise ValueError(f"Options({name}={brief(number)}): must be {allowed} number below 2**40")
+
+
 @dataclass(frozen=True, kw_only=True)
 class Options:
     """Timings (in seconds, or as a `timedelta`) and limits of one node. Use the same options on all nodes.
@@ -183,20 +196,14 @@ class Options:
 
     def __post_init__(self) -> None:
         for field in fields(self):
-            value = getattr(self, field.name)
             allowed_types = _TYPES.get(str(field.type), (str,))
             if float in allowed_types:  # all of these are seconds
-                value = as_seconds(value)
-                object.__setattr__(self, field.name, value)
-            # A bool is an int to `isinstance`, but is not accepted as a number.
-            if not isinstance(value, allowed_types) or (isinstance(value, bool) and bool not in allowed_types):
+                object.__setattr__(self, field.name, as_seconds(getattr(self, field.name)))
+            value = getattr(self, field.name)
+            if not _has_type(value, allowed_types):
                 raise ValueError(f"Options({field.name}={brief(value)}): expected {field.type}")
-            may_be_zero = field.name in MAY_BE_ZERO
-            allowed = "0 or a positive" if may_be_zero else "a positive"
-            if isinstance(value, bool) or not isinstance(value, int | float):
-                continue
-            if not (0 < value < 2**40 or (may_be_zero and value == 0)):
-                raise ValueError(f"Options({field.name}={brief(value)}): must be {allowed} number below 2**40")
+            if _has_type(value, (int, float)):
+                _check_range(field.name, value)
         if self.durability not in ("fsync", "process"):
             raise ValueError(f"Options(durability={brief(self.durability)}): must be 'fsync' or 'process'")
         if self.election_timeout < 3 * self.heartbeat:

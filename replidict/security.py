@@ -320,9 +320,9 @@ def security_for(
         SecurityError: The node would accept unauthenticated connections from other machines.
         ValueError: More than one of `tls`, `secret` and `token` is given, or the secret or the token is invalid.
     """
-    endpoints = [(address, split_address(address)[0])]
+    hosts = {address: split_address(address)[0]}  # by address
     if listen is not None:
-        endpoints.append((listen, split_address(listen, to_listen=True)[0]))
+        hosts[listen] = split_address(listen, to_listen=True)[0]
     if token is not None:
         if tls is not None or secret is not None:
             raise ValueError("token= can't be combined with secret= or tls=: give only one of them")
@@ -332,20 +332,28 @@ def security_for(
     if tls is not None and secret is not None:
         raise ValueError("tls= and secret= both protect the network: give one of them, the same on every node")
     if tls is not None:
-        return Security("tls", tls=tls, host=endpoints[0][1])
+        return Security("tls", tls=tls, host=hosts[address])
     if secret is not None:
-        # A secret from a file may have a byte order mark, or be in UTF-16. Use its plain form, but also keep the form
-        # in which it was saved, because earlier releases know only that.
-        first_secret, *others = secrets_of(secret)
-        plain_secret = _typed_secret(first_secret)
-        return Security(
-            "secret",
-            secret=plain_secret,
-            saved_secret=b"" if first_secret == plain_secret else first_secret,
-            other_secrets=tuple(dict.fromkeys([*others, *map(_typed_secret, others)])),
-        )
-    # Without credentials, only loopback addresses are allowed, unless `insecure` is set.
-    exposed = next((endpoint for endpoint, host in endpoints if not is_loopback(host)), None)
+        return _with_secret(secret)
+    exposed = next((each for each, host in hosts.items() if not is_loopback(host)), None)
+    return _without_credentials(exposed, insecure, require_encryption)
+
+
+def _with_secret(secret: Secret) -> Security:
+    # A secret from a file may have a byte order mark, or be in UTF-16. Use its plain form, but also keep the form in
+    # which it was saved, because earlier releases know only that.
+    first_secret, *others = secrets_of(secret)
+    plain_secret = _typed_secret(first_secret)
+    return Security(
+        "secret",
+        secret=plain_secret,
+        saved_secret=b"" if first_secret == plain_secret else first_secret,
+        other_secrets=tuple(dict.fromkeys([*others, *map(_typed_secret, others)])),
+    )
+
+
+def _without_credentials(exposed: str | None, insecure: bool, require_encryption: bool) -> Security:
+    """`exposed` is an address of the node that is not on loopback, if it has one. That needs `insecure`."""
     if exposed is None:
         return Security("plain", loopback_only=not insecure, require_encryption=require_encryption)
     if not insecure:
@@ -366,27 +374,35 @@ def split_address(address: str, *, to_listen: bool = False) -> tuple[str, int]:
     The host is normalized: IPv6 in its shortest form, names in lower case and without a final dot. If `to_listen` is
     set, wildcard addresses, such as `0.0.0.0` and `::`, are valid, too.
     """
-    host, colon, digits = address.rpartition(":")
-    problem = ""
-    if "://" in address:
-        problem = "it is a URL: give the host and port of the node itself, not those of HTTP"
-    elif not colon or not (digits.isascii() and digits.isdigit() and len(digits) < 6 and 0 < int(digits) < 65536):
-        problem = "it must end in a port from 1 to 65535"
-    elif host.startswith("[") and host.endswith("]"):
-        host = host[1:-1]
-    elif "," in host:
-        problem = "give only one address here"
-    elif ":" in host:
-        problem = "an IPv6 address goes in brackets"
-    host = _one_spelling(host)
-    if not host or not host.isprintable() or any(char.isspace() or char in "[]/" for char in host):
-        problem = problem or "it must begin with a host name or IP address"
-    elif not to_listen and _is_unspecified(host):
+    given_host, colon, digits = address.rpartition(":")
+    has_port = bool(colon) and _is_port(digits)
+    in_brackets = has_port and given_host.startswith("[") and given_host.endswith("]")
+    host = _one_spelling(given_host[1:-1] if in_brackets else given_host)
+    is_valid_host = _is_valid_host(host)
+    if is_valid_host and not to_listen and _is_unspecified(host):
         problem = "only listen= takes a wildcard address. Give one that the peers can reach"
-    if problem:
-        shown = re.sub(r"://.*[?@].*", "://...", address)  # a URL may have credentials
-        raise ReplidictError(f"bad address {shown!r}: {problem}, as in '10.0.0.1:7400' or '[::1]:7400'")
-    return host, int(digits)
+    elif "://" in address:
+        problem = "it is a URL: give the host and port of the node itself, not those of HTTP"
+    elif not has_port:
+        problem = "it must end in a port from 1 to 65535"
+    elif "," in given_host and not in_brackets:
+        problem = "give only one address here"
+    elif ":" in given_host and not in_brackets:
+        problem = "an IPv6 address goes in brackets"
+    elif not is_valid_host:
+        problem = "it must begin with a host name or IP address"
+    else:
+        return host, int(digits)
+    shown = re.sub(r"://.*[?@].*", "://...", address)  # a URL may have credentials
+    raise ReplidictError(f"bad address {shown!r}: {problem}, as in '10.0.0.1:7400' or '[::1]:7400'")
+
+
+def _is_port(text: str) -> bool:
+    return text.isascii() and text.isdigit() and len(text) < 6 and 0 < int(text) < 65536
+
+
+def _is_valid_host(host: str) -> bool:
+    return host != "" and host.isprintable() and not any(char.isspace() or char in "[]/" for char in host)
 
 
 def _one_spelling(host: str) -> str:
@@ -583,8 +599,10 @@ def _end_of_certificate(file: str | os.PathLike[str]) -> float | None:
         # two digits, or a GeneralizedTime (0x18).
         validity = re.search(rb"\x30.(?:\x17\x0d|\x18\x0f)\d+Z(?:\x17\x0d|\x18\x0f)(\d+)Z", der, re.DOTALL)
         end = validity[1].decode() if validity else ""
-        century = "" if len(end) == 14 else "20" if end < "50" else "19"
-        return datetime.strptime(f"{century}{end}+0000", "%Y%m%d%H%M%S%z").timestamp()
+        if len(end) != len("YYYYMMDDhhmmss"):
+            century = "20" if end < "50" else "19"
+            end = century + end
+        return datetime.strptime(f"{end}+0000", "%Y%m%d%H%M%S%z").timestamp()
     except ValueError:
         return None
 

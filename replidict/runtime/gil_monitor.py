@@ -148,16 +148,7 @@ class GilMonitor:
         if cpu_share < IDLE_SHARE:
             self._samples.extend([(0.0, 0.0)] * SAMPLES)
         else:
-            # Sleep briefly, and see how late this thread gets the GIL back. Count no more of the delay than the other
-            # threads have spent computing, because the rest comes from a loaded machine.
-            interval = sys.getswitchinterval()
-            began = clock()
-            sleep(NAP)
-            wait = max(min(clock() - began - NAP, _time_of_other_threads() - others_cpu_time), 0.0)
-            # A wait of about a whole switch interval means that a thread has kept the GIL until it was forced to
-            # release it. The sample's second number is what that wait would have been without a lowered interval.
-            is_long = wait >= 0.8 * interval
-            self._samples.append((wait, scaled_wait(wait, interval, _unlowered_interval()) if is_long else 0.0))
+            self._samples.append(_measure_wait(others_cpu_time))
         self._sampled_at = now
         self._others_cpu_time = others_cpu_time
 
@@ -166,6 +157,20 @@ class GilMonitor:
         long_samples = sum(unaided > 0 for _, unaided in self._samples)
         self.is_busy = long_samples >= LONG_SAMPLES or (self.is_busy and cpu_share >= BUSY_SHARE)
         nonblocking.keep_gil(self, self.is_busy)
+
+
+def _measure_wait(others_cpu_time: float) -> tuple[float, float]:
+    """Sleep briefly, and return how late this thread gets the GIL back (rule 1). The second number is what that wait
+    would have been without a lowered interval, or 0 if no thread has kept the GIL until it was forced to release it."""
+    interval = sys.getswitchinterval()
+    began = clock()
+    sleep(NAP)
+    delay = clock() - began - NAP
+    computed_by_others = _time_of_other_threads() - others_cpu_time
+    wait = max(min(delay, computed_by_others), 0.0)
+    if wait < 0.8 * interval:
+        return wait, 0.0
+    return wait, scaled_wait(wait, interval, _unlowered_interval())
 
 
 def scaled_wait(wait: float, interval: float, unlowered: float) -> float:

@@ -120,19 +120,22 @@ class LogWriter:
             while (line := self._next_line()) is not None:
                 try:
                     _write(line)
-                    if self.dropped and self.lines.qsize() <= 1:  # the last item may be the `None` from `finish`
-                        dropped = self.dropped
-                        self.dropped = 0
-                        logger.warning(
-                            "%s dropped, because a logging handler took too long",
-                            counted(dropped, "line was", "lines were"),
-                        )
+                    self._report_dropped()
                 except BaseException:  # noqa: BLE001 -- an error in the program's handler must not end this thread
                     sys.excepthook(*sys.exc_info())
                 del line  # otherwise this variable would keep the arguments alive until the next line arrives
         finally:
             stop_observing()
             self._over.set()
+
+    def _report_dropped(self) -> None:
+        """Log how many lines were dropped, if any, once the queue has drained."""
+        if self.dropped and self.lines.qsize() <= 1:  # the last item may be the `None` from `finish`
+            dropped = self.dropped
+            self.dropped = 0
+            logger.warning(
+                "%s dropped, because a logging handler took too long", counted(dropped, "line was", "lines were")
+            )
 
     def _next_line(self) -> _Line | None:
         """Wait for the next line. Meanwhile, the oldest `LogWriter` also measures how late it wakes up (see `pauses`
@@ -143,7 +146,8 @@ class LogWriter:
                 sleeping()
             check_starvation = starvation_check(SLEEP)
             try:
-                if (line := self.lines.get(timeout=SLEEP if is_observer else None)) != "look again":
+                line = self.lines.get(timeout=SLEEP if is_observer else None)
+                if line != "look again":  # sent when this writer may have become the oldest
                     return line
             except Empty:
                 check_starvation()

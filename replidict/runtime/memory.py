@@ -60,32 +60,42 @@ def release_freed_memory() -> None:
 def cgroup_limits(process: Path = Path("/proc/self")) -> Iterator[int]:
     """Yield the memory limits of a process's control group and of its parents, for versions 1 and 2."""
     try:
-        groups, mounts = (os.fsdecode((process / name).read_bytes()).splitlines() for name in ("cgroup", "mountinfo"))
+        group_lines = os.fsdecode((process / "cgroup").read_bytes()).splitlines()
+        mount_lines = os.fsdecode((process / "mountinfo").read_bytes()).splitlines()
     except OSError:
         return
+    for file in _limit_files(_memory_groups(group_lines), mount_lines):
+        with ignoring(OSError, ValueError):  # the file is absent, or says "max"
+            yield int(file.read_text())
 
-    # Find the process's group in each version. A line is `id:controllers:path`, without controllers in version 2.
-    paths = {}
-    for line in groups:
+
+def _memory_groups(lines: list[str]) -> dict[str, PurePosixPath]:
+    """Return the process's control group for each type of file system. A line is `id:controllers:path`."""
+    groups = {}
+    for line in lines:
         controllers, _, path = line.partition(":")[2].partition(":")
-        if not controllers or "memory" in controllers.split(","):
-            paths["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
+        if not controllers:  # version 2 names none
+            groups["cgroup2"] = PurePosixPath(path)
+        elif "memory" in controllers.split(","):
+            groups["cgroup"] = PurePosixPath(path)
+    return groups
 
-    # Find where each hierarchy is mounted, and read the limits there. Before the dash, a line has the mounted root and
-    # the mount point as its fourth and fifth fields. After the dash, it has the file system's type.
-    for line in mounts:
+
+def _limit_files(groups: dict[str, PurePosixPath], mount_lines: list[str]) -> Iterator[Path]:
+    """Yield the files with the limits of these groups and their parents, wherever their hierarchies are mounted."""
+    for line in mount_lines:
+        # A line is `id parent device root mount_point ... - type ...`.
         mount_fields, _, system_fields = (part.split() for part in line.partition(" - "))
-        if len(mount_fields) < 5 or not system_fields or system_fields[0] not in paths:
+        kind = system_fields[0] if system_fields else ""
+        if kind not in groups or len(mount_fields) < 5:
             continue
-        kind = system_fields[0]
         root = mount_fields[3]
         mount_point = Path(mount_fields[4].replace("\\040", " "))  # the kernel escapes spaces
-        # A container may see only its own group, mounted under a path that is not the one in `paths`.
-        own_group = paths[kind].relative_to(root) if paths[kind].is_relative_to(root) else PurePosixPath()
+        # A container may see only its own group, mounted under a path that is not the one in `groups`.
+        own_group = groups[kind].relative_to(root) if groups[kind].is_relative_to(root) else PurePosixPath()
         for group in (own_group, *own_group.parents):
             for name in _LIMIT_FILES[kind]:
-                with ignoring(OSError, ValueError):  # the file is absent, or says "max"
-                    yield int((mount_point / group / name).read_text())
+                yield mount_point / group / name
 
 
 if sys.platform == "win32":

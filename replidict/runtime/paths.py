@@ -72,14 +72,16 @@ def expand_home(path: str | os.PathLike[str]) -> Path:
     if not str(literal).startswith("~"):
         return literal
     expanded = os.path.expanduser(text)
+    is_expanded = expanded != text
     if os.path.isfile(literal) or os.path.exists(literal / FILE_NAME):
-        if expanded != text:
+        if is_expanded:
             logger.warning(
                 "%s is taken as %s, because that exists. To use the home directory instead, move it to %s",
                 text, literal.absolute(), expanded,
             )  # fmt: skip
-    elif expanded != text:
+        return literal.absolute()
+    if is_expanded:
         return Path(expanded)
-    elif text.startswith("~") and literal.parts[0] == "~":
+    if text.startswith("~") and literal.parts[0] == "~":
         raise ValueError(f"{text}: this user has no home directory: set HOME, or give the full path")
-    return literal.absolute()
+    return literal.absolute()  # such as `./~`, or `~name` if there is no such user

@@ -68,7 +68,8 @@ def is_from_signal(error: BaseException) -> bool:
 @contextmanager
 def handling(numbers: Iterable[int], handler: Callable[[int], object]) -> Iterator[None]:
     """Handle signals during a `with` block, except those that are ignored, as SIGHUP is under `nohup`."""
-    previous_handlers = {number: old for number in numbers if (old := signal.getsignal(number)) != signal.SIG_IGN}
+    handlers = {number: signal.getsignal(number) for number in numbers}
+    previous_handlers = {number: old for number, old in handlers.items() if old != signal.SIG_IGN}
     try:
         for number in previous_handlers:
             signal.signal(number, lambda number, _: handler(number))

@@ -486,9 +486,10 @@ class Workers:
         self._wakeups.put(None)
         if self._closed:  # it was closed meanwhile
             return not self.withdraw(key)
-        needs_thread = len(self._idle) < len(self._work)
-        if needs_thread and not self._start_thread() and not self._threads:  # no thread will ever run the job
-            return not self.withdraw(key)
+        if len(self._idle) < len(self._work):
+            has_failed = not self._start_thread()
+            if has_failed and not self._threads:  # no thread will ever run the job
+                return not self.withdraw(key)
         return True
 
     def _start_thread(self) -> bool:

@@ -132,26 +132,29 @@ class Watchdog:
             return None
 
         # The loop has not turned for a while. Sample the thread, to tell long work from being blocked.
-        previous_sample = self._last_sample
-        self._last_sample = self._sample()
-        sample = self._last_sample
-        # A thread that can't be sampled gets the benefit of the doubt.
-        if sample is None or (previous_sample is not None and _has_progressed(previous_sample, sample, elapsed)):
+        previous = self._last_sample
+        sample = self._sample()
+        self._last_sample = sample
+        has_progressed = previous is not None and sample is not None and _has_progressed(previous, sample, elapsed)
+        if has_progressed or sample is None:  # a thread that can't be sampled gets the benefit of the doubt
             self._note_progress(LOOK_AFTER, sample)
             return None
         if self._stalled_for < self._limit:
             return None
         if self._stalled_for >= self._log_at:
             self._log_at += LOG_EVERY
-            cause = (
-                "its disk does not respond. Check the disk, and the kernel's log" if sample.uses_files else
-                "its thread is blocked. A finalizer or a codec that runs in this thread must not wait for anything"
-            )  # fmt: skip
-            logger.error(
-                "%s: this node has been stuck for %.0f s in %s, and can't write, vote or lead: %s",
-                self._name, self._stalled_for, sample.description, cause,
-            )  # fmt: skip
+            self._log_stuck(sample)
         return Stuck("disk" if sample.uses_files else "code", self._stalled_for)
+
+    def _log_stuck(self, sample: Sample) -> None:
+        if sample.uses_files:
+            cause = "its disk does not respond. Check the disk, and the kernel's log"
+        else:
+            cause = "its thread is blocked. A finalizer or a codec that runs in this thread must not wait for anything"
+        logger.error(
+            "%s: this node has been stuck for %.0f s in %s, and can't write, vote or lead: %s",
+            self._name, self._stalled_for, sample.description, cause,
+        )  # fmt: skip
 
     def _note_progress(self, seconds: float, sample: Sample | None) -> None:
         if self._stalled_for >= self._limit:
