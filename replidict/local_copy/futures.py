@@ -122,14 +122,15 @@ class _WriteFuture(Future[Any]):
         write's own timeout."""
         self._was_retrieved = True
         time_left = max(self.deadline - clock(), 0.0)
-        if not self._outcome_box and not self._answered.is_set:
-            if self._process != process_id():
-                return OutcomeUnknown("this write was made before a fork, so only the parent process gets its result")
-            if in_node_thread():
-                raise waits_for_itself(ReplidictError, "this future is not done")
-            is_answered = self._answered.wait(time_left if timeout is None else min(time_left, timeout))
-            if not is_answered and clock() < self.deadline:
-                raise TimeoutError
+        if self._outcome_box or self._answered.is_set:
+            return self.settle()
+        if self._process != process_id():
+            return OutcomeUnknown("this write was made before a fork, so only the parent process gets its result")
+        if in_node_thread():
+            raise waits_for_itself(ReplidictError, "this future is not done")
+        is_answered = self._answered.wait(time_left if timeout is None else min(time_left, timeout))
+        if not is_answered and clock() < self.deadline:
+            raise TimeoutError
         return self.settle()
 
     def await_answer(self) -> None:
@@ -256,12 +257,14 @@ class Futures:
             at_least_until = clock() + ELECTION_TIME
             for future in futures:
                 future.await_while_leader_known(at_least_until)
-        failures = [future.exception() for future in futures]  # this waits for each write
-        failures = [failure for failure in failures if failure is not None]
+        errors = [future.exception() for future in futures]  # this waits for each write
+        failures = [error for error in errors if error is not None]
         if failures:
             logger.warning(
                 "%s: %s had failed when this dict was closed, the first with %r",
-                *(self.copy.consensus.address, counted(len(failures), "submitted write"), failures[0]),
+                self.copy.consensus.address,
+                counted(len(failures), "submitted write"),
+                failures[0],
             )
 
     def finish(self) -> None:

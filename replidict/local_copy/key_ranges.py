@@ -130,9 +130,12 @@ def keys_in_order(
         remaining = None if limit is None else limit - len(str_keys)
         if prefix or remaining == 0:
             return str_keys, []
-        other_keys = index.others(after if isinstance(after, bytes) else None, remaining)
-        if other_keys is None or any(type(key) is not str for key in view.changed_keys()):
-            return None  # the index is busy, or no longer matches the view: try again
+        after_encoded = after if isinstance(after, bytes) else None
+        other_keys = index.others(after_encoded, remaining)
+        if other_keys is None:
+            return None  # the index is busy
+        if any(type(key) is not str for key in view.changed_keys()):
+            return None  # the index no longer matches the view
         return str_keys, other_keys
 
     return _with_view(machine, prefix, read)
@@ -167,12 +170,11 @@ def _page(
         changed_in_range = {*range_after(prefix, after, reverse).among(changed)} if changed else None
         if not changed_in_range:
             return keys if index_limit == limit else keys[:limit]
-        page = [key for key in keys if key not in changed_in_range]
+        unchanged = [key for key in keys if key not in changed_in_range]
         has_reached_end = len(keys) != index_limit
-        if limit is None or has_reached_end or len(page) >= limit:
-            page += [key for key in changed_in_range if view.find(key) is not None]
-            page.sort(reverse=reverse)
-            return page[:limit]
+        if limit is None or has_reached_end or len(unchanged) >= limit:
+            changed_in_view = [key for key in changed_in_range if view.find(key) is not None]
+            return sorted(unchanged + changed_in_view, reverse=reverse)[:limit]
         index_limit = limit + 2 * len(changed_in_range)  # too few unchanged keys are left, so ask for more
     return None
 
@@ -308,17 +310,20 @@ def _with_view(
 
     # The keys keep changing, or the index is busy. So read from a private copy, which nothing can disturb.
     settled_revision = machine.settled  # read it first, so that the copy includes at least this revision
-    pairs = machine.copy().items()
-    copied_items: dict[Hashable, Item]
-    if prefix:
-        copied_items = {key: item for key, item in pairs if type(key) is str and key.startswith(prefix)}
-    else:
-        copied_items = {canonical_key_of(key): item for key, item in pairs}
+    copied_items = _copy_under(machine, prefix)
     index = KeyIndex()
     index.fill(copied_items)
     result = read(index, FrozenView(copied_items, plain=False, revision=settled_revision))
     assert result is not None
     return result
+
+
+def _copy_under(machine: StateMachine, prefix: str) -> dict[Hashable, Item]:
+    """Copy the items whose keys begin with `prefix`. "" includes the keys that are not str."""
+    pairs = machine.copy().items()
+    if prefix:
+        return {key: item for key, item in pairs if type(key) is str and key.startswith(prefix)}
+    return {canonical_key_of(key): item for key, item in pairs}
 
 
 def _get_or_build_index(machine: StateMachine) -> KeyIndex | None:
@@ -328,24 +333,26 @@ def _get_or_build_index(machine: StateMachine) -> KeyIndex | None:
     waiting: in a node's thread, and in code that has interrupted the build, such as a signal handler.
     """
     index = machine.key_index
-    if index is None or not index.filled:
-        thread_id = get_ident()
-        timeout = 0.0 if in_node_thread() or thread_id in _filling_threads else 10.0
-        acquired: list[bool] = []
-        try:
-            # This is `acquired.append(_filling.acquire(True, timeout))` as one call into C, so that Ctrl-C can't come
-            # between acquiring the lock and recording that.
-            acquired.extend(map(_filling.acquire, [True], [timeout]))
-            if acquired != [True]:
-                return None
-            _filling_threads.add(thread_id)
-            index = machine.key_index  # another thread may have built it meanwhile
-            if index is None or not index.filled:
-                index = KeyIndex()
-                machine.key_index = index
-                index.fill(machine.copy())
-        finally:
-            if acquired == [True]:
-                _filling.release()
-                _filling_threads.discard(thread_id)
+    if index is not None and index.filled:
+        return index
+    thread_id = get_ident()
+    must_not_wait = in_node_thread() or thread_id in _filling_threads
+    timeout = 0.0 if must_not_wait else 10.0
+    acquired: list[bool] = []
+    try:
+        # This is `acquired.append(_filling.acquire(True, timeout))` as one call into C, so that Ctrl-C can't come
+        # between acquiring the lock and recording that.
+        acquired.extend(map(_filling.acquire, [True], [timeout]))
+        if acquired != [True]:
+            return None
+        _filling_threads.add(thread_id)
+        index = machine.key_index  # another thread may have built it meanwhile
+        if index is None or not index.filled:
+            index = KeyIndex()
+            machine.key_index = index
+            index.fill(machine.copy())
+    finally:
+        if acquired == [True]:
+            _filling.release()
+            _filling_threads.discard(thread_id)
     return index

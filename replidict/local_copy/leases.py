@@ -182,19 +182,7 @@ class HeldLeases:
         lease = HeldLease(self._next_id(), ttl, users or {OWNER: do_nothing}, era)
 
         def answered() -> None:
-            """Handle the outcome of the grant. If the lease may exist although the grant has failed, revoke it."""
-            lease.open_write = None
-            if write.error is None and write.result is True:
-                self.acknowledged(lease, write.taken_at)
-            elif write.error is None and isinstance(write.result, str):  # the state machine has refused it
-                lease.refusal = refusal_in(write.result)
-                lease.users.clear()
-                self._mark_lost(lease, str(lease.refusal))
-            elif isinstance(write.error, NotCommitted):
-                lease.users.clear()  # don't notify the users: a lock request reports this error itself
-                self._mark_lost(lease, str(write.error))
-            else:
-                self.revoke(lease, "it could not be granted")
+            self._on_grant_answered(lease, write)
             done()
 
         write = Write(cmd.OpenLease(lease.id, milliseconds(ttl)), size=32, done=answered)
@@ -209,6 +197,20 @@ class HeldLeases:
             raise
         return lease, write
 
+    def _on_grant_answered(self, lease: HeldLease, write: Write) -> None:
+        lease.open_write = None
+        if write.error is None and write.result is True:
+            self.acknowledged(lease, write.taken_at)
+        elif write.error is None and isinstance(write.result, str):  # the state machine has refused it
+            lease.refusal = refusal_in(write.result)
+            lease.users.clear()
+            self._mark_lost(lease, str(lease.refusal))
+        elif isinstance(write.error, NotCommitted):
+            lease.users.clear()  # don't notify the users: a lock request reports this error itself
+            self._mark_lost(lease, str(write.error))
+        else:  # the lease may exist although the request has failed
+            self.revoke(lease, "it could not be granted")
+
     def for_lock(self, ttl: float, request_number: int, on_lost: Callable[[str], object]) -> HeldLease:
         """Return a lease for the lock request with this number. All locks with the same ttl share a lease. Call
         `drop_user` when the lock is released.
@@ -218,22 +220,29 @@ class HeldLeases:
         ahead of all later writes.
         """
         lease = self._shared.get(ttl)
-        # Reuse the lease if no clone of this process may share it, and it is in use or was renewed recently.
-        if (
-            lease is not None
-            and lease.era is self._era()
-            and (lease.users or self._consensus.clock() < lease.counts_from + REUSE_BEFORE * ttl)
-        ):
-            lease.users[request_number] = on_lost
-            # `why` is set if the lease was lost just now. Then take the callback back and request a new lease, unless
-            # another thread has already popped the callback to report the loss.
-            if not lease.why or lease.users.pop(request_number, None) is None:
-                if self.due > lease.renewal:  # check after adding the user: `step` resets `due`, then reads users
-                    self.changed = True
+        if lease is not None and self._may_reuse(lease):
+            is_added = self._add_user(lease, request_number, on_lost)
+            if is_added:
                 return lease
         lease, _ = self.ask(ttl, users={request_number: on_lost})
         self._shared[ttl] = lease
         return lease
+
+    def _may_reuse(self, lease: HeldLease) -> bool:
+        if lease.era is not self._era():
+            return False  # a clone of this process may share it
+        return bool(lease.users) or self._consensus.clock() < lease.counts_from + REUSE_BEFORE * lease.ttl
+
+    def _add_user(self, lease: HeldLease, number: int, on_lost: Callable[[str], object]) -> bool:
+        """Add a user to a lease. Returns False if the lease was lost just now, and `on_lost` will not be called."""
+        lease.users[number] = on_lost
+        if lease.why:
+            taken_back = lease.users.pop(number, None)  # None if another thread has popped it to report the loss
+            if taken_back is not None:
+                return False
+        if self.due > lease.renewal:  # check after adding the user: `step` resets `due`, then reads users
+            self.changed = True
+        return True
 
     def drop_user(self, lease: HeldLease | None, number: int) -> None:
         """Remove a lock from the users of this lease, or of every lease if `lease` is None. A lease without users

@@ -442,17 +442,7 @@ class LockRequests:
         try:
             result = result_of(write)
         except ReplidictError as error:
-            # The request has failed. If `request.error` stays None, the caller may try again.
-            if request.lease.refusal is not None:  # the real cause is that its lease was not granted
-                request.error = request.lease.refusal
-            elif isinstance(error, LeaseLost):
-                self._leases.expire(request.lease, "according to the log, it has ended")
-            elif isinstance(error, OutcomeUnknown) and not isinstance(error, StorageError):
-                self.withdraw(request)  # it may have been granted
-            else:
-                request.error = error
-            self.forget(request)
-            request.woken()
+            self._failed(request, error)
             return
 
         if type(write.operation) is cmd.Acquire:  # a request for a lock also renews its lease
@@ -469,6 +459,20 @@ class LockRequests:
         self._sync_with_state_machine(request)
         request.woken()
 
+    def _failed(self, request: LockRequest, error: ReplidictError) -> None:
+        """End a request whose write has failed, and wake its caller. If `request.error` stays None, the caller may try
+        again."""
+        if request.lease.refusal is not None:  # the real cause is that its lease was not granted
+            request.error = request.lease.refusal
+        elif isinstance(error, LeaseLost):
+            self._leases.expire(request.lease, "according to the log, it has ended")
+        elif isinstance(error, OutcomeUnknown) and not isinstance(error, StorageError):
+            self.withdraw(request)  # it may have been granted
+        else:
+            request.error = error
+        self.forget(request)
+        request.woken()
+
     def on_requests_changed(self, numbers: Iterable[int]) -> None:
         """Handle requests that the cluster has granted or ended. Those of other processes are ignored."""
         if self._requests:
@@ -483,18 +487,16 @@ class LockRequests:
             return
         standing = self.standing_of(request.number, request.lock_name)
         request.learn(standing, self._leases)
-        token = standing.token
-        waits = standing.waits
-        if token is not None:  # it is granted
+        if standing.token is not None:  # it is granted
             if state is WAITING:
-                request.token = token
+                request.token = standing.token
                 request.answer = HELD
                 request.woken()
         elif request.finishing:  # the program itself has ended it, so this is no loss
             self.forget(request)
         elif state is HELD:
             self._lose(request, request.lease.why or request.taken)  # the lease was lost, or the lock was taken away
-        elif not waits:
+        elif not standing.waits:
             self._lose(request, "it is no longer in the queue")
 
     def recheck_all(self) -> None:

@@ -148,17 +148,21 @@ class CopyThread(OwnThread):
                 time.sleep(3600)
             self._waker.sleeping = False
             self._copy.gil.close()
-            try:
-                with ExitStack() as cleanup:  # stops the copy even if `_ending` raises
-                    cleanup.callback(self._copy.stop, failure)
-                    self._ending(failure)
-            except BaseException:
-                logger.exception(
-                    "%s: an error occurred while this node was releasing its files and sockets",
-                    self._copy.consensus.address,
-                )
-            finally:
-                self._ended()
+            self._clean_up(failure)
+
+    def _clean_up(self, failure: ReplidictError) -> None:
+        """Call `ending`, stop the copy, and call `ended`. Each of them happens even if an earlier one raises."""
+        try:
+            with ExitStack() as cleanup:
+                cleanup.callback(self._copy.stop, failure)
+                self._ending(failure)
+        except BaseException:
+            logger.exception(
+                "%s: an error occurred while this node was releasing its files and sockets",
+                self._copy.consensus.address,
+            )
+        finally:
+            self._ended()
 
     def _step_until_it_ends(self) -> ReplidictError:
         """Run the node's steps until it is closed or fails. Returns the error that all calls raise from then on."""
@@ -184,36 +188,43 @@ class CopyThread(OwnThread):
         run a step. Between steps, let the `GilMonitor` do its work, and check the node's directory."""
         copy = self._copy
         waker = self._waker
-        gil = self._copy.gil
+        gil = copy.gil
         poll = copy.consensus.poller.poll
         next_directory_check = -inf
         while not self.stopping:
             self.turns += 1
-            # Set this before checking for work, so that work that is queued after the check wakes this thread.
-            waker.sleeping = True
+
+            # 1. Sleep until the copy's next timer, or until the interpreter's switch interval is to be restored.
+            waker.sleeping = True  # before looking for work, so that work that is queued later wakes this thread
             pause_for_fork()  # waits if another thread is about to fork
-            # Sleep until the copy's next timer, or until the interpreter's switch interval is to be restored.
-            due = copy.idle_until()
-            poll(max(min(min(due, gil.restore_at) - clock(), LONGEST_PAUSE), 0.0))  # also handles incoming messages
+            step_due = copy.idle_until()
+            seconds_left = min(step_due, gil.restore_at) - clock()
+            poll(max(min(seconds_left, LONGEST_PAUSE), 0.0))  # also handles incoming messages
             if self._abandoned:  # this is a forked child, which must not run the parent's node
                 break
             waker.sleeping = False
 
-            if waker.woken or copy.is_due(due):
+            # 2. Run a step, if a caller, a message or a timer needs one.
+            if waker.woken or copy.is_due(step_due):
                 if gil.is_busy:  # other threads hog the GIL, so report new calls before this step has to wait for it
                     self._note_calls()
                 copy.step()
             if waker.woken:
-                waker.drain()
+                waker.drain()  # only now, so that the system call delays no write
 
+            # 3. Do the periodic work.
             now = clock()
             if gil.is_busy or now >= gil.due:
                 self._note_calls()  # first, so that calls from before the program got busy don't count
                 gil.tick(now)
             if now >= next_directory_check:
-                began = clock()
-                self._check()
-                next_directory_check = began + throttled_interval(CHECK_EVERY, clock() - began)
+                next_directory_check = self._check_directory()
+
+    def _check_directory(self) -> float:
+        """Check that the node still owns its directory, and return when to check again."""
+        began = clock()
+        self._check()
+        return began + throttled_interval(CHECK_EVERY, clock() - began)
 
     def _note_calls(self) -> None:
         """Report to the `GilMonitor` if the program has made a write or a linearizable read since the last time."""

@@ -182,22 +182,31 @@ class ThreadRunner:
         """
         self._closing = True
         can_wait = self._can_wait()
-        if self._start_permit.pop("threads", False):  # the threads were never started, and now never will be
+        is_unstarted = self._start_permit.pop("threads", False)  # without the permit, the threads never start
+        if is_unstarted:
             self._thread.end_unstarted()
         elif can_wait and farewell:
-            # While the copy still runs: finish the submitted writes, revoke the leases, and pass on this node's duties
-            # in the cluster. Without a leader, waiting for the revocation would be pointless.
-            self.futures.await_answers()
-            self._revoke(REVOKE_TIMEOUT if self.copy.has_leader else 0.0)
-            self._hand_over()
+            self._say_farewell()
 
-        # Stop the node's thread, and wait for it if possible.
-        if not can_wait:
+        if can_wait:
+            self._stop_and_join()
+        else:
             self._close_later()
+            self._thread.stop()
+            self._after_stop(has_stopped=False)
+
+    def _say_farewell(self) -> None:
+        """While the copy still runs: finish the submitted writes, revoke the leases, and pass on this node's duties."""
+        self.futures.await_answers()
+        self._revoke(REVOKE_TIMEOUT if self.copy.has_leader else 0.0)  # without a leader, waiting would be pointless
+        self._hand_over()
+
+    def _stop_and_join(self) -> None:
+        """Stop the copy's thread, and wait for it. The other threads are needed until it has stopped."""
         self._thread.stop()
-        has_stopped = can_wait and self._await_stop()
+        has_stopped = self._await_stop()
         self._after_stop(has_stopped)
-        if has_stopped:  # the helper threads are needed until then
+        if has_stopped:
             self._watcher.join()
             self.futures.join()
             self._log_writer.finish()

@@ -151,14 +151,12 @@ class Statistics:
         counted = []
         for interval in self._intervals.copy():
             histogram = interval.histogram.copy()
-            if current_number - interval.number < INTERVALS:  # older intervals are not reported
+            ago = max(current_number - interval.number, 0)
+            if ago < INTERVALS:  # older intervals are not reported
                 p50 = _percentile(histogram, 0.5)
                 p99 = _percentile(histogram, 0.99)
-                # The fields are: how many intervals ago, the number of writes (by how much the revision has grown), and
-                # the percentiles of their latency.
-                counted.append(
-                    Counted(max(current_number - interval.number, 0), interval.after - interval.before, p50, p99)
-                )
+                writes = interval.after - interval.before  # each write raises the revision
+                counted.append(Counted(ago, writes, p50, p99))
         elections = [Election(term, address, max(now - at, 0.0)) for term, address, at in self._elections.copy()]
         intervals_known = min(current_number - self._first + 1, INTERVALS)
         return Recent(INTERVAL, INTERVALS, intervals_known, tuple(counted), tuple(reversed(elections)))

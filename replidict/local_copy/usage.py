@@ -106,9 +106,10 @@ def _count(
         text = key if type(key) is str else ""
         if not text.startswith(wanted_prefixes):
             continue
-        prefix = text[: text.find("/", len(under)) + 1] or under  # up to and including the next "/"
+        next_slash = text.find("/", len(under))
+        prefix = under if next_slash == -1 else text[: next_slash + 1]
         if (group := subtotals.get(prefix)) is None:
-            if len(subtotals) >= KEYS_PER_BUCKET:
+            if len(subtotals) >= KEYS_PER_BUCKET:  # keep this dict small (rule 1)
                 yield from _sharing_gil(subtotals.values())
                 subtotals.clear()
             group = _Group(0, pack_text(prefix), 0)

@@ -170,8 +170,10 @@ class Waiters:
     def _count_unaffected(self, removal: Removal) -> int:
         """Count the watched keys and prefixes that a removal can't affect. Returns 0 if it is faster to check the
         removed keys one by one."""
-        if len(removal) <= len(self._of_key) + len(self._of_prefix) or not (prefix := removal.prefix):
+        if len(removal) <= len(self._of_key) + len(self._of_prefix):
             return 0
+        if not (prefix := removal.prefix):
+            return 0  # it may affect any key
         keys = sum(type(key) is not str or not key.startswith(prefix) for key in self._of_key)
         prefixes = sum(not (each.startswith(prefix) or prefix.startswith(each)) for each in self._of_prefix)
         return keys + prefixes
@@ -276,9 +278,9 @@ class ChangeIndex:
             pass
         offsets: list[int] = []
         for block in [*self._blocks.values()]:
-            offsets += block[
-                bisect_left(block, wanted_rank, key=rank_at) : bisect_right(block, wanted_rank, key=rank_at)
-            ]
+            start = bisect_left(block, wanted_rank, key=rank_at)
+            stop = bisect_right(block, wanted_rank, key=rank_at)
+            offsets += block[start:stop]
         return sorted(offsets)
 
     def _rank_at(self, offset: int, length: int | None = None) -> Rank:
@@ -424,14 +426,9 @@ class History:
         else:
             for change in changes:
                 size += len(change.stored_key) + len(change.previous or b"")
+
         batch_number = self.end
-        if count > self._most_entries or size > self.most_bytes:
-            if changes[0].revision != changes[-1].revision:  # too large for one batch, so add each operation by itself
-                for _, of_operation in groupby(changes, attrgetter("revision")):
-                    self.keep(tuple(of_operation))
-                return
-            self._drop_all(changes[-1].revision)  # this operation alone exceeds the limits of the history
-        else:
+        if count <= self._most_entries and size <= self.most_bytes:  # the changes fit into one batch
             self._entries += count
             self._bytes += size
             if self._entries > self._most_entries or self._bytes > self.most_bytes:
@@ -439,6 +436,12 @@ class History:
                 self._make_room(DROP_AT_ONCE + (0 if type(changes) is Removal else 2 * count), size)
             self._batches[batch_number] = _KeptBatch(changes, size)
             self.end += 1
+        elif changes[0].revision == changes[-1].revision:  # a single operation exceeds the limits of the history
+            self._drop_all(changes[-1].revision)
+        else:  # each operation may still fit by itself
+            for _, of_operation in groupby(changes, attrgetter("revision")):
+                self.keep(tuple(of_operation))
+            return
 
         # Update the index of waiting watchers, and pick those that must be woken for these changes.
         if self.waiters.opened:
@@ -621,8 +624,10 @@ class Cursor:
                 batch = history.batch(batch_number)
                 if not batch and after < history.oldest:  # the batch was dropped, perhaps with unread changes
                     raise self._lost()
-                if offset < len(batch) and (found := self._find_in(batch, batch_number, offset, after)) is not None:
-                    return found
+                if offset < len(batch):
+                    found = self._find_in(batch, batch_number, offset, after)
+                    if found is not None:
+                        return found
                 batch_number += 1
                 offset = 0
 
@@ -655,10 +660,12 @@ class Cursor:
 
     def _offsets_in(self, batch: Sequence[KeyChange], number: int) -> Sequence[int]:
         """Return where a large batch may have relevant changes. The answer is kept for the batch's next revisions."""
-        if self._offsets[0] != number:
+        kept_number, offsets = self._offsets
+        if kept_number != number:
             index = self.history.index_of(number)
-            self._offsets = (number, range(len(batch)) if index is None else index.offsets(self.interest))
-        return self._offsets[1]
+            offsets = range(len(batch)) if index is None else index.offsets(self.interest)
+            self._offsets = (number, offsets)
+        return offsets
 
     def _lost(self) -> HistoryLost:
         return self.history.lost(self.revision)
