@@ -85,10 +85,9 @@ class RemoteAdmin:
 
         If `while_node_is_alive` is set, wait as long as the node keeps sending its status.
         """
-        copy = self.copy
         deadline = clock() + seconds
-        if copy.failure is not None:
-            raise_copy(copy.failure)
+        if self.copy.failure is not None:
+            raise_copy(self.copy.failure)
         if in_node_thread():
             raise waits_for_itself(NotCommitted, "the request was not sent, and changed nothing")
         replies: list[msg.Reply | None] = []
@@ -98,19 +97,36 @@ class RemoteAdmin:
             replies.append(answer)
             answered.set()
 
-        # `request` returns False while there is no connection to a node.
-        while not copy.call_and_wait(lambda: copy.link.request(make_request, on_reply)):
+        self._send(make_request, on_reply, deadline, seconds)
+        while not answered.wait(max(deadline - clock(), 0.0) + GRACE):
+            keeps_waiting = while_node_is_alive and self._has_recent_status()
+            if not keeps_waiting:
+                return None
+        reply = replies[0]
+        if reply is not None and reply.error:
+            raise unpack(reply.error, reply.text)
+        return reply
+
+    def _send(
+        self,
+        make_request: Callable[[int], msg.Request],
+        on_reply: Callable[[msg.Reply | None], None],
+        deadline: float,
+        seconds: float,
+    ) -> None:
+        """Send a request as soon as there is a node. `deadline` is when its timeout of `seconds` ends."""
+        copy = self.copy
+        while True:
+            is_sent = copy.call_and_wait(lambda: copy.link.request(make_request, on_reply))
+            if is_sent:
+                return
             if clock() >= deadline:
                 raise NotCommitted(
                     f"no node could be reached within {rounded(seconds)} s, so the request was not sent, and changed "
                     f"nothing: check {copy.link.needed}"
                 )
             time.sleep(PAUSE)
-        while not answered.wait(max(deadline - clock(), 0.0) + GRACE):
-            last_status = copy.link.last_status
-            if not while_node_is_alive or last_status is None or clock() > last_status.at + GRACE + self._timeout:
-                return None
-        reply = replies[0]
-        if reply is not None and reply.error:
-            raise unpack(reply.error, reply.text)
-        return reply
+
+    def _has_recent_status(self) -> bool:
+        last_status = self.copy.link.last_status
+        return last_status is not None and clock() <= last_status.at + GRACE + self._timeout

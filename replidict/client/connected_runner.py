@@ -67,19 +67,11 @@ class ConnectedAdmin(RemoteAdmin):
 
     def _download(self, temporary: Path, target: Path) -> Snapshot:
         """Download a backup. Try again if the node fails, or if it is behind this process's copy."""
-        link = link_of(self.copy)
         deadline = clock() + self._timeout
         revision_seen = self.copy.machine.revision
         while True:
             try:
-                host = link.host
-                with Client(host.address, security=self._security, timeout=self._timeout, at=host.target) as client:
-                    client.download_backup(temporary)
-                if not link.accepted:
-                    raise UnreachableError(f"check {link.needed}")  # another cluster may have this address now
-                if (snapshot := check(temporary)).revision >= revision_seen:
-                    return snapshot
-                why = f"{client.address} has not caught up with this process yet"
+                return self._download_once(temporary, revision_seen)
             except UnreachableError as error:
                 why = str(error)
             temporary.unlink(missing_ok=True)
@@ -88,6 +80,19 @@ class ConnectedAdmin(RemoteAdmin):
             if clock() >= deadline:
                 raise ReplidictError(f"{target}: no backup was made: {why}")
             time.sleep(RETRY_PAUSE)
+
+    def _download_once(self, temporary: Path, revision_seen: int) -> Snapshot:
+        """Download a backup from the node in use. Raises `UnreachableError` if another attempt may do better."""
+        link = link_of(self.copy)
+        host = link.host
+        with Client(host.address, security=self._security, timeout=self._timeout, at=host.target) as client:
+            client.download_backup(temporary)
+        if not link.accepted:
+            raise UnreachableError(f"check {link.needed}")  # another cluster may have this address now
+        snapshot = check(temporary)
+        if snapshot.revision < revision_seen:
+            raise UnreachableError(f"{client.address} has not caught up with this process yet")
+        return snapshot
 
 
 class ConnectedRunner(RemoteRunner):

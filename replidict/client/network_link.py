@@ -261,19 +261,24 @@ class NetworkLink(NodeLink):
         needed_index = health.first_current  # the copy has caught up once it has applied this index, if that is known
         if needed_index is not None and self.last_applied >= needed_index:
             self.copy.show_copy()
-            return
-        if now < self._loaded_at + self._search_time:  # the search may go on
-            if self._first_status_at is None or health.is_current:
-                return  # the node is not known to be behind, so wait for it
-            node_has_timed_out = now >= max(self._first_status_at, self._loaded_at) + self._search_time / 3
-            node_has_leader = self._route is not None
-            if self.search.has_untried and (node_has_timed_out or not node_has_leader):
-                self.move_on("it is not current")
-                return
-            if node_has_leader:
-                return  # it may still catch up
-        # The time is up, or the last node to try has no leader.
-        if needed_index is None or not health.is_current:
+        elif now >= self._loaded_at + self._search_time:
+            self._end_search(now)
+        elif self._first_status_at is not None and not health.is_current:
+            self._on_node_behind(now, waiting_since=max(self._first_status_at, self._loaded_at))
+
+    def _on_node_behind(self, now: float, waiting_since: float) -> None:
+        """During the search for a current copy: try another node, unless this one may yet catch up."""
+        has_leader = self._route is not None
+        may_catch_up = has_leader and now < waiting_since + self._search_time / 3
+        if self.search.has_untried and not may_catch_up:
+            self.move_on("it is not current")
+        elif not has_leader:  # and it is the last node to try
+            self._end_search(now)
+
+    def _end_search(self, now: float) -> None:
+        """Show the copy although it has not caught up. Warn unless the node is known to be current."""
+        health = self._judge.health
+        if health.first_current is None or not health.is_current:
             why = (
                 f"has found no node that is up to date, so plain reads may return old values until it does. It has "
                 f"the copy of {self.address}. Check that a majority of the members is running and reachable"

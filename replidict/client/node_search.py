@@ -207,25 +207,36 @@ class NodeSearch:
         until `end_attempts` is called. Raises `StorageError` if the process's cluster has been replaced by another one,
         and `AccessDenied` if the cluster no longer accepts its token."""
         self._resolve(now, self.addresses)
-        candidates = [host for host in self._hosts.values() if host.attempt is None and now >= host.retry_at]
-        if candidates and now >= self._attempt_at and not self._awaits_names(now):
-            # Prefer the hosts that the program gave, but each only once since the process last had a current node.
-            preferred = [host for host in candidates if host.tried_at <= self.served_at and self._is_wanted(host, now)]
-            self._begin_attempt(self._next_of(preferred or candidates), now)
+        self._begin_attempt_if_due(now)
         for host in self._hosts.values():
-            if (connection := host.attempt) is not None:
-                try:
-                    if connection.is_open():
-                        host.attempt = None
-                        return host, connection
-                    if now >= host.tried_at + ATTEMPT_TIMEOUT:
-                        raise ReplidictError(f"no answer within {ATTEMPT_TIMEOUT:g} s")
-                except AccessDenied as error:
-                    self.fail(host, self._judge_refusal(host, connection, error), now)
-                except ReplidictError as error:
-                    self.fail(host, error, now)
+            if (connection := self._poll_attempt(host, now)) is not None:
+                return host, connection
         if self.all_have_failed:
             self._raise_if_cluster_is_gone()
+        return None
+
+    def _begin_attempt_if_due(self, now: float) -> None:
+        candidates = [host for host in self._hosts.values() if host.attempt is None and now >= host.retry_at]
+        if not candidates or now < self._attempt_at or self._awaits_names(now):
+            return
+        # Prefer the hosts that the program gave, but each only once since the process last had a current node.
+        preferred = [host for host in candidates if host.tried_at <= self.served_at and self._is_wanted(host, now)]
+        self._begin_attempt(self._next_of(preferred or candidates), now)
+
+    def _poll_attempt(self, host: Host, now: float) -> DialedConnection | None:
+        """Return the connection if the attempt to connect to a host has succeeded. If it has failed, note why."""
+        if (connection := host.attempt) is None:
+            return None
+        try:
+            if connection.is_open():
+                host.attempt = None
+                return connection
+            if now >= host.tried_at + ATTEMPT_TIMEOUT:
+                raise ReplidictError(f"no answer within {ATTEMPT_TIMEOUT:g} s")
+        except AccessDenied as error:
+            self.fail(host, self._judge_refusal(host, connection, error), now)
+        except ReplidictError as error:
+            self.fail(host, error, now)
         return None
 
     def _next_of(self, hosts: list[Host]) -> Host:
@@ -272,15 +283,15 @@ class NodeSearch:
     def look_ahead(self, now: float) -> None:
         """Look up the names that have no targets or old ones, while the process still has a node. DNS may be down by
         the time it needs another one."""
-        due_addresses = [
-            address
-            for address in self.addresses
-            if (name := self._names.get(address)) is None
-            or name.asked_at is not None
-            or now >= name.valid_until + (LOOKUP_REFRESH if name.targets else LOOKUP_RETRY)
-        ]
+        due_addresses = [address for address in self.addresses if self._is_lookup_due(address, now)]
         if due_addresses:
             self._resolve(now, due_addresses)
+
+    def _is_lookup_due(self, address: str, now: float) -> bool:
+        name = self._names.get(address)
+        if name is None or name.asked_at is not None:  # it is new, or its lookup is running and must be polled
+            return True
+        return now >= name.valid_until + (LOOKUP_REFRESH if name.targets else LOOKUP_RETRY)
 
     def inherit(self, parent: NodeSearch) -> None:
         """Take over what the parent of this forked process knows about the cluster."""

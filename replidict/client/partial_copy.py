@@ -315,12 +315,16 @@ class PartialCopy(RemoteCopy):
             # The node sends the whole log, because the cluster's feature level is too low for partial copies.
             self._wait_for_level()
             return
-        elif isinstance(message, msg.NodeStatus) and self._waits_for_level:
-            if message.status.feature_level >= COPY_LEVEL:
-                raise WireError("closed", "the feature level has risen")  # reconnect, to get a partial copy
-        elif isinstance(message, msg.NodeStatus) and (ended := self._forget_ended()):
-            self.link.post(msg.Cancel(ended))  # the node's regular report is the occasion to clean up
+        elif isinstance(message, msg.NodeStatus):
+            self._on_status(message.status)
         super().on_message(message)
+
+    def _on_status(self, status: Status) -> None:
+        if self._waits_for_level:
+            if status.feature_level >= COPY_LEVEL:
+                raise WireError("closed", "the feature level has risen")  # reconnect, to get a partial copy
+        elif ended := self._forget_ended():
+            self.link.post(msg.Cancel(ended))  # the node's regular report is the occasion to clean up
 
     def _take_rights(self) -> Access | None:
         """Return the token's new rights if the node has sent some for this update. If the token has lost a right since
@@ -358,7 +362,8 @@ class PartialCopy(RemoteCopy):
     def _on_token_ended(self, message: msg.TokenEnded) -> None:
         """Handle the node's message that the access token has ended or lost a right: answer the writes in flight whose
         outcome the message contains, and make the next step stop this copy."""
-        if not self.is_readable and self.access is not None and message.why == str(self.access.narrowed()):
+        has_lost_right = self.access is not None and message.why == str(self.access.narrowed())
+        if has_lost_right and not self.is_readable:
             # The node had sent outdated rights. Nobody has read the copy yet, so just reconnect.
             raise WireError("closed", "the token has changed")
         self._token_ended = AccessDenied(message.why)
@@ -472,9 +477,8 @@ class PartialCopy(RemoteCopy):
         # Report the changed leases and lock requests. After a gap, `on_snapshot_installed` has covered them all.
         if not has_gap and (by_kind[fx.LeaseState] or by_kind[fx.Standing]):
             lease_rows = dict.fromkeys(f"lease:{each.lease}" for each in by_kind[fx.LeaseState])
-            self.on_changes(
-                Changes(system_rows=lease_rows, requests=tuple(each.request for each in by_kind[fx.Standing]))
-            )
+            requests = tuple(each.request for each in by_kind[fx.Standing])
+            self.on_changes(Changes(system_rows=lease_rows, requests=requests))
         for answer in by_kind[fx.Answer]:
             self.reads.on_answer(answer)
 
@@ -503,11 +507,8 @@ class PartialCopy(RemoteCopy):
     def _add_unchanged_values(self, changed: dict[Hashable, Item | None]) -> None:
         """Complete the rows for which the first update of a connection has only the deadline and the lease."""
         for key, row in changed.items():
-            if (
-                row is not None
-                and (old_row := self.machine.items.get(key)) is not None
-                and old_row.revision == row.revision
-            ):
+            old_row = self.machine.items.get(key)
+            if row is not None and old_row is not None and old_row.revision == row.revision:
                 changed[key] = replace_fields(row, value=old_row.value)
 
     def _record_pinned_writes(self, effects: list[fx.Row | fx.Removed]) -> None:

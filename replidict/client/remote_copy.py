@@ -113,18 +113,26 @@ class RemoteCopy(DictCopy):
         """Wait until the copy may be read. Loading a large dict may take longer than the dict's timeout. So without
         `seconds`, this keeps waiting while the state is arriving."""
         if seconds is None and not self.is_readable and not in_node_thread():
-            deadline = self.clock() + self.timeout
-            with self.awaiting_copy() as became_readable:
-                while not became_readable.wait(CHECK_INTERVAL):
-                    give_up_if_cancelled()
-                    has_arrived = self.has_state and not self.is_unconfirmed
-                    if has_arrived or (self.is_receiving_state and self.stuck is None):
-                        continue  # there is progress, so the deadline doesn't apply
-                    if self.clock() >= deadline or self.link.has_wrong_credentials:
-                        if self.request_fallback():
-                            break
-                        raise self.copy_timeout(self.timeout)
+            self._await_loading()
         super().await_copy(seconds)
+
+    def _await_loading(self) -> None:
+        """Wait until the copy may be read, or has been asked to fall back. It can't time out while it is arriving."""
+        deadline = self.clock() + self.timeout
+        with self.awaiting_copy() as became_readable:
+            while not became_readable.wait(CHECK_INTERVAL):
+                give_up_if_cancelled()
+                if self._is_making_progress():
+                    continue
+                if self.clock() >= deadline or self.link.has_wrong_credentials:
+                    falls_back = self.request_fallback()
+                    if not falls_back:
+                        raise self.copy_timeout(self.timeout)
+                    return
+
+    def _is_making_progress(self) -> bool:
+        has_arrived = self.has_state and not self.is_unconfirmed
+        return has_arrived or (self.is_receiving_state and self.stuck is None)
 
     @override
     def copy_timeout(self, seconds: float) -> ReplidictError:
@@ -163,9 +171,10 @@ class RemoteCopy(DictCopy):
         if report is None or leader is None or link.route() is None or self.stuck:
             return None
         node = f"the node {link.address}"
-        behind = report.at - report.fresh_as_of
-        if not report.status.is_leader and (why := blame_link_to_leader(node, leader, behind, self._options)):
-            return why
+        if not report.status.is_leader:
+            behind = report.at - report.fresh_as_of
+            if why := blame_link_to_leader(node, leader, behind, self._options):
+                return why
         if (lag := link.lag()) is None:
             return None
         return (

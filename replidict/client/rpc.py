@@ -138,13 +138,19 @@ class Client:
         self._ids = 0
         self._answers: deque[msg.Answer] = deque()
         deadline = clock() + timeout
-        failure: ReplidictError = UnreachableError(f"no connection to {address} within {timeout:g} s")
-        targets: Sequence[Target | Path] = _targets(address, *split_address(address), deadline) if at is None else [at]
+        if at is None:
+            self._connect_to_any(_targets(address, *split_address(address), deadline), deadline)
+        else:
+            self._connect_to_any([at], deadline)
+
+    def _connect_to_any(self, targets: Sequence[Target | Path], deadline: float) -> None:
+        """Connect to the first target that accepts this client. Each gets an equal share of the time that is left."""
+        failure: ReplidictError = UnreachableError(f"no connection to {self.address} within {self.timeout:g} s")
         for tried_count, target in enumerate(targets):
             now = clock()
+            time_share = (deadline - now) / (len(targets) - tried_count)
             try:
-                # leave time for the other addresses if this one does not answer
-                self._connect_retrying(target, now + (deadline - now) / (len(targets) - tried_count))
+                self._connect_retrying(target, now + time_share)
                 self._target = target
                 return
             except ReplidictError as error:
@@ -169,24 +175,8 @@ class Client:
         """Open the socket, perform the handshake, and record what the node says about itself."""
         with ExitStack() as if_it_fails:
             try:
-                sock = (
-                    _open_unix_socket(target, deadline)
-                    if isinstance(target, Path)
-                    else _open_tcp_socket(target, deadline)
-                )
-                self._socket = if_it_fails.enter_context(sock)
-                self._session = WireSession(
-                    NodeIdentity("", "", ""),
-                    self._security,
-                    called=self.address,
-                    max_frame_bytes=MAX_FRAME_BYTES,
-                    any_name=self._any_name,
-                )
-                self._session.start()
-                self._flush(deadline)
-                while self._session.state is not SessionState.OPEN:
-                    self._receive(deadline)
-                    self._flush(deadline)
+                self._socket = if_it_fails.enter_context(_open_socket(target, deadline))
+                self._shake_hands(deadline)
             except WireError as error:
                 text = f"{self.address} refuses it: {error.text}" if error.by_peer else f"{self.address}: {error.text}"
                 error_type = _BehindError if error.code == "behind" else error_class(error)
@@ -205,6 +195,20 @@ class Client:
         self.node_id = hello.node_id
         self.level = hello.release.level
         self.node_address = hello.address
+
+    def _shake_hands(self, deadline: float) -> None:
+        self._session = WireSession(
+            NodeIdentity("", "", ""),
+            self._security,
+            called=self.address,
+            max_frame_bytes=MAX_FRAME_BYTES,
+            any_name=self._any_name,
+        )
+        self._session.start()
+        self._flush(deadline)
+        while self._session.state is not SessionState.OPEN:
+            self._receive(deadline)
+            self._flush(deadline)
 
     def request(
         self, kind: Callable[Concatenate[int, float, Fields], Asks[Result]], *args: Fields.args, **kwargs: Fields.kwargs
@@ -340,18 +344,23 @@ class Client:
                 self._fail_request(request, "the request timed out", OutcomeUnknown, ReadTimeout)
             except (OSError, WireError) as error:
                 reraise_signal()
-                if not self._answers:
+                if not self._answers:  # an answer may have arrived just before the error
                     self._fail_request(request, f"the connection was lost: {reason(error)}", OutcomeUnknown)
         reply = self._answers.popleft()
         if isinstance(reply, msg.FailedAnswer):
-            failure = unpack(reply.error, reply.text, reply.numbers)
-            if not reply.id:  # the node is disconnecting this client, and has not accepted the request
-                if not isinstance(failure, AccessDenied):
-                    self._fail_request(request, reply.text, NotCommitted)
-                self._end(failure)
-            raise failure
+            self._raise_reported(request, reply)
         assert reply.id == request.id
         return reply
+
+    def _raise_reported(self, request: msg.Request, reply: msg.FailedAnswer) -> NoReturn:
+        failure = unpack(reply.error, reply.text, reply.numbers)
+        if reply.id:  # only this request has failed
+            raise failure
+        # The node is disconnecting this client, and has not accepted the request.
+        if isinstance(failure, AccessDenied):
+            self._end(failure)
+            raise failure
+        self._fail_request(request, reply.text, NotCommitted)
 
     def _fail_request(
         self,
@@ -394,6 +403,10 @@ class Client:
         if out := b"".join(map(self._session.encrypt, [*self._session.take_output(), b""])):
             self._socket.settimeout(_time_left(deadline))
             self._socket.sendall(out, NO_SIGPIPE)
+
+
+def _open_socket(target: Target | Path, deadline: float) -> socket.socket:
+    return _open_unix_socket(target, deadline) if isinstance(target, Path) else _open_tcp_socket(target, deadline)
 
 
 def _open_tcp_socket(target: Target, deadline: float) -> socket.socket:
@@ -471,11 +484,17 @@ def first_current(addresses: list[str], security: Security, timeout: float) -> C
             fallback = client
         else:
             client.close()
-    if fallback is not None:
-        return fallback
-    node_errors = (error for error in failures if not isinstance(error, UnreachableError))
-    # Prefer the error of a node that has answered, such as a rejected secret.
-    raise next(node_errors, UnreachableError("; ".join(dict.fromkeys(map(str, failures)))))
+    if fallback is None:
+        raise _most_telling(failures)
+    return fallback
+
+
+def _most_telling(failures: list[ReplidictError]) -> ReplidictError:
+    """Return the error of a node that has answered, such as a rejected secret, or else one with all the reasons."""
+    for error in failures:
+        if not isinstance(error, UnreachableError):
+            return error
+    return UnreachableError("; ".join(dict.fromkeys(map(str, failures))))
 
 
 def _hosts(addresses: list[str], seconds: float, failures: list[ReplidictError]) -> list[tuple[str, Target | None]]:
@@ -533,36 +552,14 @@ def follow(
     any member rejected the credentials, and `UnreachableError` otherwise. If the first call to `connect` fails, its
     error is raised.
     """
-    client = connect()
-    first_address = client.address
-    cluster_id = client.cluster_id
-    members: list[str] = []
-    check_at = clock() + CHECK_EVERY
-
-    def connect_to(address: str) -> Client:
-        new_client = connect(address)
-        # A learned address may mean another machine here.
-        if address != first_address and new_client.cluster_id != cluster_id:
-            new_client.close()
-            raise UnreachableError(f"{address} belongs to another cluster")
-        return new_client
-
-    def candidates() -> list[str]:
-        return [each for each in dict.fromkeys([*addresses, *members]) if each != client.address]
-
-    def switch_if_behind() -> None:
-        nonlocal check_at
-        if clock() >= check_at and (nodes := candidates()):
-            if not client.is_current(2 * CURRENT_WITHIN) and (better := _first_current_of(connect_to, nodes)):
-                raise _BetterNode(better)
-            check_at = clock() + CHECK_EVERY
-
+    failover = _Failover(connect, addresses)
     while True:
+        client = failover.client
         with client:
             try:
-                members = _others(client, members)
+                failover.members = _others(client, failover.members)
+                client.meanwhile = failover.leave_if_behind
                 events: list[msg.EncodedEvent] = []
-                client.meanwhile = switch_if_behind
                 for part in client.stream(msg.WatchRequest, key, prefix, after):
                     events += part.events
                     if part.last:
@@ -574,13 +571,11 @@ def follow(
                 next_client = switch.client
             except ReplidictError as error:
                 if not client.lost or isinstance(error, AccessDenied):
-                    raise
-                nodes = list(dict.fromkeys([*candidates(), client.address, first_address]))
+                    raise  # another node would not do better
                 why = str(error)
-                next_client = _reconnect(connect_to, nodes, client.timeout, error)
-        client = next_client
-        check_at = clock() + CHECK_EVERY
-        moved(why, client.address)
+                next_client = failover.reconnect(error)
+        failover.use(next_client)
+        moved(why, next_client.address)
 
 
 class _BetterNode(Exception):
@@ -590,13 +585,71 @@ class _BetterNode(Exception):
         self.client = client
 
 
-def _first_current_of(connect: Callable[[str], Client], nodes: list[str]) -> Client | None:
-    for node in nodes:
-        with suppress(ReplidictError):
-            if (client := connect(node)).is_current(CURRENT_WITHIN):
-                return client
+class _Failover:
+    """The node that a watch uses, and the search for another one. The arguments are those of `follow`."""
+
+    def __init__(self, connect: Callable[..., Client], addresses: Sequence[str]) -> None:
+        self._connect = connect
+        self._given = addresses
+        self.members: list[str] = []
+        """The addresses of the other members, as a node has reported them."""
+        client = connect()
+        self._first_address = client.address
+        self._cluster_id = client.cluster_id
+        self.use(client)
+
+    def use(self, client: Client) -> None:
+        self.client = client
+        self._check_at = clock() + CHECK_EVERY
+
+    def leave_if_behind(self) -> None:
+        """If a check is due, raise `_BetterNode` if the node is not current and another one is."""
+        if clock() < self._check_at or not self._candidates():
+            return
+        if not self.client.is_current(2 * CURRENT_WITHIN):
+            better = self._first_current()
+            if better is not None:
+                raise _BetterNode(better)
+        self._check_at = clock() + CHECK_EVERY
+
+    def _first_current(self) -> Client | None:
+        for address in self._candidates():
+            with suppress(ReplidictError):
+                client = self._connect_to(address)
+                if client.is_current(CURRENT_WITHIN):
+                    return client
+                client.close()
+        return None
+
+    def reconnect(self, why: ReplidictError) -> Client:
+        """Try all nodes in turn until one accepts, for about the client's timeout. `why` has ended the connection."""
+        nodes = list(dict.fromkeys([*self._candidates(), self.client.address, self._first_address]))
+        timeout = self.client.timeout
+        deadline = clock() + timeout
+        error_type: type[ReplidictError] = UnreachableError
+        while True:
+            for address in nodes:
+                try:
+                    return self._connect_to(address)
+                except SecurityError as error:  # report this if no node accepts
+                    error_type = type(error)
+                    why = error
+                except ReplidictError:
+                    continue
+            if clock() >= deadline:
+                raise error_type(f"no member can be reached within {timeout:g} s (tried {', '.join(nodes)}); {why}")
+            time.sleep(PAUSE)
+
+    def _candidates(self) -> list[str]:
+        return [each for each in dict.fromkeys([*self._given, *self.members]) if each != self.client.address]
+
+    def _connect_to(self, address: str) -> Client:
+        client = self._connect(address)
+        # A learned address may mean another machine here.
+        if address != self._first_address and client.cluster_id != self._cluster_id:
             client.close()
-    return None
+            raise UnreachableError(f"{address} belongs to another cluster")
+        return client
 
 
 def _others(client: Client, known: list[str]) -> list[str]:
@@ -610,21 +663,3 @@ def _others(client: Client, known: list[str]) -> list[str]:
     own_addresses = client.address, client.node_address
     others = [member.address for member in members if ":" in member.address and member.address not in own_addresses]
     return random.sample(others, len(others))
-
-
-def _reconnect(connect: Callable[..., Client], nodes: list[str], timeout: float, why: ReplidictError) -> Client:
-    """Try the nodes in turn until one accepts, for about `timeout` seconds. `why` is what ended the last connection."""
-    deadline = clock() + timeout
-    error_type: type[ReplidictError] = UnreachableError
-    while True:
-        for node in nodes:
-            try:
-                return connect(node)
-            except SecurityError as error:
-                error_type = type(error)
-                why = error
-            except ReplidictError:
-                continue
-        if clock() >= deadline:
-            raise error_type(f"no member can be reached within {timeout:g} s (tried {', '.join(nodes)}); {why}")
-        time.sleep(PAUSE)

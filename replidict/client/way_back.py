@@ -122,16 +122,21 @@ class WayBack:
         an open connection. Call this with each ping to any other host. `hello` creates a probe's first message, and
         `applied` is the last index that the process's copy has applied."""
         try:
-            probe = self._probe or self._begin_probe()
-            if probe is None:
+            if self._probe is None:
+                self._begin_probe_if_due()
+            if (probe := self._probe) is None:
                 return None
             probe.step(hello, self._clock())
             if probe.passed_at is None:
                 return None
+
+            # The host has passed. Open the connection that is to become the main one.
             host = probe.host
-            connection = self._connection or self._dialer.dial(host.address, host.target, self._on_message)
-            self._connection = connection
-            if connection.is_open() and may_move and applied >= probe.passed_at:
+            if self._connection is None:
+                self._connection = self._dialer.dial(host.address, host.target, self._on_message)
+            connection = self._connection
+            has_caught_up = applied >= probe.passed_at
+            if connection.is_open() and may_move and has_caught_up:
                 self._connection = None  # so that `close` ends only the probe
                 self.close()
                 return host, connection
@@ -139,7 +144,7 @@ class WayBack:
             self.close()
         return None
 
-    def _begin_probe(self) -> _Probe | None:
+    def _begin_probe_if_due(self) -> None:
         now = self._clock()
         if self._next_probe_at is None:
             self._next_probe_at = now + self._pause()
@@ -147,7 +152,6 @@ class WayBack:
             self._next_probe_at = None
             if (host := self._search.choose_for_probe(now)) is not None:
                 self._probe = _Probe(host, self._dialer, self._clock)
-        return self._probe
 
     def close(self) -> None:
         """End the probe, if there is one. The next begins after a pause."""
