@@ -139,20 +139,23 @@ class ReplidictJobStore(BaseJobStore):
         given_dict, arguments = dict_and_settings(
             ReplidictJobStore, d, arguments.pop("path", None), **store_settings, **arguments
         )
-        prefix, pickle, leader, ttl = map(arguments.pop, store_settings)
+        prefix, pickle, leader, ttl = map(arguments.pop, store_settings)  # a URL may have overridden them
         if arguments["path"] is None:
             del arguments["path"]
-        if (given_dict is None) != bool(arguments):
+        must_open = given_dict is None
+        if must_open != bool(arguments):
             raise ValueError("give either a ReplicatedDict, or the arguments to open one: path=... or connect=...")
         self._prefix = prefix
         self._pickle = pickle_of(pickle)
         self._leader = leader
         self._ttl = ttl
-        self._arguments = arguments and {"copy": [prefix], **with_files(arguments)}
-        # Use the `ReplicatedDict` of an `AsyncDict`, because APScheduler does not await coroutines.
-        self._d: ReplicatedDict[str, Any] = (
-            open_dict(**self._arguments) if arguments else getattr(given_dict, "sync", given_dict)
-        )
+        self._arguments: dict[str, Any] = {}
+        self._d: ReplicatedDict[str, Any]
+        if must_open:
+            self._arguments = {"copy": [prefix], **with_files(arguments)}
+            self._d = open_dict(**self._arguments)
+        else:  # use the `ReplicatedDict` of an `AsyncDict`, because APScheduler does not await coroutines
+            self._d = getattr(given_dict, "sync", given_dict)
         if not isinstance(self._d, ReplicatedDict):
             raise TypeError(f"{d!r} is not a ReplicatedDict: give one, or the arguments to open one: path=...")
         self._open = True
@@ -233,25 +236,28 @@ class ReplidictJobStore(BaseJobStore):
     def _wake_at_changes(self, watch: Watch[str, Any]) -> None:
         """Wake the scheduler whenever a job changes, until the store is shut down. Runs in a thread of its own."""
         try:
-            while True:
-                try:
-                    with watch, suppress(DecodingError):
-                        for _ in watch:
-                            self._wake()
-                        return
-                    # A watch that has raised a `DecodingError` would raise it again, so open a new watch.
-                    watch = self._d.watch(prefix=self._prefix, resync=True)
-                    self._watch = watch
-                except ReplidictError as error:
-                    if isinstance(error, ClosedError) or self._arguments.get("connect") is None:
-                        raise
-                    watch = self._reconnect()
-                    self._watch = watch
+            while (next_watch := self._follow_watch(watch)) is not None:
+                watch = next_watch
+                self._watch = watch
                 self._wake()
         except ClosedError:
             pass
         except Exception:
             self._logger.exception("the job store has stopped watching: jobs that other processes add are noticed late")
+
+    def _follow_watch(self, watch: Watch[str, Any]) -> Watch[str, Any] | None:
+        """Wake the scheduler at each change. Returns None if the watch is closed, or its replacement if it fails."""
+        try:
+            with watch, suppress(DecodingError):
+                for _ in watch:
+                    self._wake()
+                return None
+            # A watch that has raised a `DecodingError` would raise it again, so open a new watch.
+            return self._d.watch(prefix=self._prefix, resync=True)
+        except ReplidictError as error:
+            if isinstance(error, ClosedError) or self._arguments.get("connect") is None:
+                raise
+            return self._reconnect()
 
     def _reconnect(self) -> Watch[str, Any]:
         """Replace the dict that has stopped, and return a new watch. Raises `ClosedError` if the store is shut down."""
@@ -318,7 +324,9 @@ class ReplidictJobStore(BaseJobStore):
             return dt.datetime.now(dt.UTC) + RETRY
         retry_at = dt.datetime.now(dt.UTC) + RETRY_LOST
         is_clock_unset = time.time() < wall_times.EARLIEST  # the scheduler would sleep for decades
-        return min(next_run or retry_at, retry_at) if self._unrestorable or is_clock_unset else next_run
+        if self._unrestorable or is_clock_unset:
+            return min(next_run or retry_at, retry_at)
+        return next_run
 
     @override
     def get_all_jobs(self) -> list[Job]:
@@ -512,7 +520,9 @@ def _corrected(trigger: BaseTrigger, planned: dt.datetime, stored_at: float, now
     has_wrong_start = (
         isinstance(trigger, IntervalTrigger) and now < (trigger.start_date - trigger.interval).timestamp() <= stored_at
     )
-    return min(planned, trigger.get_next_fire_time(present if has_wrong_start else None, present) or planned)
+    previous_run = present if has_wrong_start else None
+    next_run = trigger.get_next_fire_time(previous_run, present)
+    return planned if next_run is None else min(planned, next_run)
 
 
 # -- jobs as plain values ----------------------------------------------------------------------------------------------

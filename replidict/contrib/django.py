@@ -122,6 +122,7 @@ class ReplidictCache(BaseCache):
             self._location = path
             super().__init__({**params, "OPTIONS": options})
             _warn_of_ignored(params, options, path)
+            _warn_of_wrong_numbers(params, options)
             self._pickles = RedisSerializer() if pickle_of(options.get("pickle")) else None
             self._prefixes = _prefixes_under(options.get("prefix"))
             self._prefix = self._prefixes[self._pickles is not None]
@@ -303,14 +304,15 @@ class ReplidictCache(BaseCache):
         with before_a_write():
             # A plain read is enough before an increment. But if the key seems to be absent, or `delta` is 0, nothing is
             # written, so the read itself must be up to date.
-            if not delta or dict_key not in (found := entries.read([dict_key])):
+            found = entries.read([dict_key]) if delta else None
+            if found is None or dict_key not in found:
                 found = entries.read([dict_key], linearizable=True)
         try:
             if dict_key in found:
+                if not delta:
+                    return found.get(dict_key) + delta
                 # With this default, `increment` fails for a key that has just disappeared, instead of creating it.
-                return (
-                    entries.d.increment(dict_key, delta, default=_NO_SUMMAND) if delta else found.get(dict_key) + delta
-                )
+                return entries.d.increment(dict_key, delta, default=_NO_SUMMAND)
         except (KeyError, TypeError, OverflowError):
             if dict_key in entries.read([dict_key]):  # the key exists, so the error is about its value
                 raise
@@ -419,7 +421,7 @@ class ReplidictCache(BaseCache):
 
 
 def _warn_of_ignored(params: Mapping[str, Any], options: Mapping[str, Any], path: object) -> None:
-    """Warn of the settings of an alias that Django would drop, or replace with a default, without a word."""
+    """Warn of the settings of an alias that Django would drop without a word."""
     for name in params:
         if name not in ALIAS_SETTINGS and name not in _OLD_SPELLINGS:
             warn_caller(
@@ -429,10 +431,15 @@ def _warn_of_ignored(params: Mapping[str, Any], options: Mapping[str, Any], path
     if not path and options.get("connect") is None:
         text = "the cache has no LOCATION, so it uses the current directory: give it a directory or a URL"
         warn_caller(f"{text}. {MOVE_DATA}")
-    for old, name in _OLD_SPELLINGS.items():
-        value = (params if name in ALIAS_SETTINGS else options).get(name)
-        if old in params:
-            value = overridden({name: value}, {name: params[old]}, repr(old))[name]
+
+
+def _warn_of_wrong_numbers(params: Mapping[str, Any], options: Mapping[str, Any]) -> None:
+    """Warn of a numeric setting that is given twice, or that Django would replace with a default without a word."""
+    for old_name, name in _OLD_SPELLINGS.items():
+        value = params.get(name) if name in ALIAS_SETTINGS else options.get(name)
+        if old_name in params:
+            overridden({name: value}, {name: params[old_name]}, repr(old_name))  # warns if the two differ
+            value = params[old_name]
         try:
             int(value or 0)
         except (TypeError, ValueError):

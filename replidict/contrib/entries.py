@@ -219,9 +219,8 @@ class TimedEntries:
             # An entry with a ttl but no deadline may be from before level 6. Read it again, with its second key.
             deadline_keys = self._deadline_keys_of(_undated(entry_keys, stored))
             if deadline_keys:
-                stored = _without(stored, deadline_keys) | self._lookup().keys(
-                    [*deadline_keys.values(), *deadline_keys]
-                )
+                read_again = self._lookup().keys([*deadline_keys.values(), *deadline_keys])
+                stored = _without(stored, deadline_keys) | read_again
         return EntriesRead(entry_keys, deadline_keys, stored)
 
     async def aread(self, keys: Iterable[str], linearizable: bool = False, *, second_keys: bool = True) -> EntriesRead:
@@ -234,9 +233,8 @@ class TimedEntries:
             # An entry with a ttl but no deadline may be from before level 6. Read it again, with its second key.
             deadline_keys = self._deadline_keys_of(_undated(entry_keys, stored))
             if deadline_keys:
-                stored = _without(stored, deadline_keys) | await self._lookup().akeys(
-                    [*deadline_keys.values(), *deadline_keys]
-                )
+                read_again = await self._lookup().akeys([*deadline_keys.values(), *deadline_keys])
+                stored = _without(stored, deadline_keys) | read_again
         return EntriesRead(entry_keys, deadline_keys, stored)
 
     def listing(self, prefix: str, linearizable: bool) -> EntriesRead:
@@ -296,22 +294,25 @@ class TimedEntries:
     def store(self, values: Mapping[str, Any], ttl: float | None) -> dict[str, ReplidictError]:
         """Store entries. With a `ttl` of 0, remove them instead. Returns the error for each entry that `lacks_room`."""
         try:
-            if ttl == 0:
-                self.delete_many(values)
-            elif ttl is not None and self._has_inline_deadlines():
-                self._dated.set_many(values, ttl)
-            else:
-                self.d.set_many(self._with_deadlines(values, ttl), ttl=ttl, timeout=self._timeout)
+            self._put(values, ttl)
+            return {}
         except ReplidictError as error:
             if not lacks_room(error):
                 raise
             if len(values) < 2 or not isinstance(error, ValueTooLarge):
                 return dict.fromkeys(values, error)
-        else:
-            return {}
+        # One large value must not keep the others out, so store each half by itself.
         pairs = [*values.items()]
-        half = len(values) // 2  # one large value must not keep the others out
+        half = len(values) // 2
         return self.store(dict(pairs[:half]), ttl) | self.store(dict(pairs[half:]), ttl)
+
+    def _put(self, values: Mapping[str, Any], ttl: float | None) -> None:
+        if ttl == 0:
+            self.delete_many(values)
+        elif ttl is not None and self._has_inline_deadlines():
+            self._dated.set_many(values, ttl)
+        else:
+            self.d.set_many(self._with_deadlines(values, ttl), ttl=ttl, timeout=self._timeout)
 
     async def aput(self, values: Mapping[str, Any], ttl: float | None) -> None:
         """Like `store`, but raise all errors."""
@@ -407,7 +408,11 @@ class TimedEntries:
         """Store the deadline of an entry that has just been given a `ttl`. Start again if another process has rewritten
         the entry meanwhile."""
         with _after_the_write:
-            while ttl := (entry := self.read([key])).ttl_for_second_key(key):
+            while True:
+                entry = self.read([key])
+                ttl = entry.ttl_for_second_key(key)
+                if not ttl:
+                    return
                 deadline_key = self.deadline_key(key)
                 revision = entry.revision(deadline_key)
                 if self.d.set_if(deadline_key, _deadline(ttl), revision=revision, ttl=ttl, timeout=self._timeout):
@@ -415,7 +420,11 @@ class TimedEntries:
 
     async def _astore_deadline(self, key: str) -> None:
         with _after_the_write:
-            while ttl := (entry := await self.aread([key])).ttl_for_second_key(key):
+            while True:
+                entry = await self.aread([key])
+                ttl = entry.ttl_for_second_key(key)
+                if not ttl:
+                    return
                 deadline_key = self.deadline_key(key)
                 revision = entry.revision(deadline_key)
                 if await self.d.aio.set_if(

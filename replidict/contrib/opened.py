@@ -171,35 +171,44 @@ def completed(
     """
     arguments = with_files(arguments)
     prefixes = prefixes_to_copy(arguments.pop("copy", copy))
-
-    # Bind the arguments to the signature of `connect` or of the constructor. That rejects unknown names, and fills in
-    # the defaults, so that the arguments of two adapters can be compared.
     if (connect := arguments.pop("connect", None)) is not None:
         if path:
             raise TypeError(_NOT_BOTH)
-        bound = _CONNECT_SIGNATURE.bind(connect, **arguments)
-        bound.apply_defaults()
-        arguments = {"connect": listed(connect), **bound.kwargs}
+        arguments = _all_arguments_of_connect(connect, arguments)
         place = ",".join(map(str, arguments["connect"]))
-        credentials_id = _identity_of(arguments)
+        key = (place, _identity_of(arguments))
     else:
         _refuse_token(arguments)
         warn_of_remote_directory(path)
         place = os.path.realpath(expand_home(path or ""))
-        credentials_id = None
-        bound = _SIGNATURE.bind(place, **{"share": True, **arguments})
-        bound.apply_defaults()
-        arguments = bound.arguments
-        if isinstance(arguments["peers"], list):  # as from a URL; it must be equal to a tuple of the same peers
-            arguments["peers"] = tuple(arguments["peers"])
+        arguments = _all_arguments_of_constructor(place, arguments)
+        key = (place, None)
     del arguments["copy"]
-    # The empty prefix stands for all keys. A node that is not shared always has them all.
-    copied_prefixes = ("",) if prefixes is None or not arguments.get("share", True) else prefixes
-    source = Source(
-        place, arguments, copied_prefixes, (place, credentials_id), seconds_of(arguments.pop("timeout"), "timeout")
-    )
-    _needed.setdefault(source.key, set()).update(source.prefixes)
-    return source
+    timeout = seconds_of(arguments.pop("timeout"), "timeout")
+    is_embedded = not arguments.get("share", True)
+    if prefixes is None or is_embedded:  # an embedded node has all keys
+        prefixes = ("",)
+    _needed.setdefault(key, set()).update(prefixes)
+    return Source(place, arguments, prefixes, key, timeout)
+
+
+# Binding arguments to a signature rejects unknown names, and fills in the defaults, so that the arguments of two
+# adapters can be compared.
+
+
+def _all_arguments_of_connect(connect: str | Iterable[str], given: dict[str, Any]) -> dict[str, Any]:
+    bound = _CONNECT_SIGNATURE.bind(connect, **given)
+    bound.apply_defaults()
+    return {"connect": listed(connect), **bound.kwargs}
+
+
+def _all_arguments_of_constructor(directory: str, given: dict[str, Any]) -> dict[str, Any]:
+    bound = _SIGNATURE.bind(directory, **{"share": True, **given})
+    bound.apply_defaults()
+    arguments = bound.arguments
+    if isinstance(arguments["peers"], list):  # as from a URL; it must be equal to a tuple of the same peers
+        arguments["peers"] = tuple(arguments["peers"])
+    return arguments
 
 
 def _usable(source: Source) -> ReplicatedDict[str, Any] | None:
@@ -285,11 +294,16 @@ def _close_later(d: ReplicatedDict[str, Any], seconds: float) -> None:
 def _close_replaced(timer: threading.Timer) -> None:
     """Close a dict that was replaced, or try again later if it still holds jobs or leases."""
     if (d := _replaced.get(timer)) is not None:
-        if any(d is in_use.get(user) for reference in in_use.keyrefs() if (user := reference()) is not None):
+        if _is_in_use(d):
             _close_later(d, timer.interval)
         else:
             d.close()
         _replaced.pop(timer, None)
+
+
+def _is_in_use(d: ReplicatedDict[str, Any]) -> bool:
+    users = (reference() for reference in in_use.keyrefs())  # of a copy, because other threads may change `in_use`
+    return any(user is not None and in_use.get(user) is d for user in users)
 
 
 class Opener:
@@ -344,17 +358,20 @@ def opener(d: Any, prefix: str, settings: Mapping[str, Any], linearizable: bool 
     if not isinstance(prefix, str):
         raise TypeError(f"prefix={prefix!r}: must be a str")
     arguments = dict(settings)
-    written_prefixes = [prefix] if linearizable is None else prefixes_of(prefix)
     path = arguments.pop("path", None)
-    if d is None and (path is not None or arguments.get("connect") is not None):
-        source = completed(path, arguments, [prefix] if linearizable is None else copy_for(prefix, linearizable))
-        if any(source.arguments.get(name) for name in ("address", "peers", "join", "discover")):
-            opened(replace(source, prefixes=()))  # replacing a dict that is already open would start threads
-        return Opener(source, written_prefixes)
-    given_dict = getattr(d, "sync", d)
-    if not isinstance(given_dict, ReplicatedDict) or path is not None or arguments:
-        raise TypeError("give either a ReplicatedDict, or the arguments to open one: path=... or connect=...")
-    return Opener(given_dict, written_prefixes)
+    written_prefixes = [prefix] if linearizable is None else prefixes_of(prefix)
+    has_location = path is not None or arguments.get("connect") is not None
+    if d is not None or not has_location:
+        given_dict = getattr(d, "sync", d)
+        if not isinstance(given_dict, ReplicatedDict) or path is not None or arguments:
+            raise TypeError("give either a ReplicatedDict, or the arguments to open one: path=... or connect=...")
+        return Opener(given_dict, written_prefixes)
+    copied_prefixes = [prefix] if linearizable is None else copy_for(prefix, linearizable)
+    source = completed(path, arguments, copied_prefixes)
+    is_member = any(source.arguments.get(name) for name in ("address", "peers", "join", "discover"))
+    if is_member:
+        opened(replace(source, prefixes=()))  # replacing a dict that is already open would start threads
+    return Opener(source, written_prefixes)
 
 
 def _after_fork() -> None:

@@ -221,11 +221,7 @@ class ReplidictDCS(AbstractDCS):
         def parsed(name: str, parse: Callable[[int, str], T]) -> T | None:
             return parse(keys[name].revision, keys[name].value) if name in keys else None
 
-        members = {
-            name: Member.from_node(entry.revision, name, None, entry.value)
-            for key, entry in keys.items()
-            if (name := key.removeprefix(self._MEMBERS)) != key and "/" not in name
-        }
+        members = self._members_in(keys)
 
         def leader(revision: int, name: str) -> Leader:
             return Leader(revision, None, members.get(name) or Member(-1, name, None, {}))
@@ -245,6 +241,14 @@ class ReplidictDCS(AbstractDCS):
             history=parsed(self._HISTORY, TimelineHistory.from_node),
             failsafe=failsafe,
         )
+
+    def _members_in(self, keys: Mapping[str, Versioned[str]]) -> dict[str, Member]:
+        members = {}
+        for key, entry in keys.items():
+            name = key.removeprefix(self._MEMBERS)
+            if key.startswith(self._MEMBERS) and "/" not in name:
+                members[name] = Member.from_node(entry.revision, name, None, entry.value)
+        return members
 
     # -- the leader key -----------------------------------------------------------------------------------------------
 
@@ -357,10 +361,7 @@ class ReplidictDCS(AbstractDCS):
         while self._dict is d:
             try:
                 d.barrier(timeout=self._ttl)  # after a crash, a node can't be watched until it has heard from a leader
-                with d.watch(prefix=self.client_path(""), snapshot=True, resync=True) as watch:
-                    for change in watch:
-                        if change.kind == "snapshot" or any(map(self._is_urgent, change.events)):
-                            self.event.set()
+                self._wake_at_changes(d)
             except ReadTimeout:
                 continue
             except ClosedError:
@@ -368,6 +369,12 @@ class ReplidictDCS(AbstractDCS):
             except ReplidictError as error:
                 logger.warning("%s: no longer watching for changes: %s", SECTION, error)
                 return
+
+    def _wake_at_changes(self, d: Dict) -> None:
+        with d.watch(prefix=self.client_path(""), snapshot=True, resync=True) as watch:
+            for change in watch:
+                if change.kind == "snapshot" or any(map(self._is_urgent, change.events)):
+                    self.event.set()
 
     def _is_urgent(self, event: Event[str, str]) -> bool:
         """Whether Patroni should start its next cycle now. It does so for the same changes as with etcd."""
@@ -409,10 +416,14 @@ def _check_other_sections(config: Config | dict[str, Any], section: Section) -> 
     for name in patroni.validator.available_dcs:
         if name in config:  # Patroni would silently pick one of the stores
             raise ValueError(f"the section `{name}` configures another store: remove one of the two")
+    if not section.data_dir:
+        return
+    member_dir = expand_home(section.data_dir).resolve()
     postgresql = config.get("postgresql")
-    postgres_dir = postgresql.get("data_dir") if isinstance(postgresql, dict) else None
-    member_dir = section.data_dir and expand_home(section.data_dir).resolve()
-    if member_dir and postgres_dir and member_dir.is_relative_to(Path(str(postgres_dir)).resolve()):
+    if not isinstance(postgresql, dict) or not postgresql.get("data_dir"):
+        return
+    postgres_dir = Path(str(postgresql["data_dir"])).resolve()
+    if member_dir.is_relative_to(postgres_dir):
         raise ValueError(
             f"`data_dir` is inside PostgreSQL's data directory, which Patroni may delete: move {member_dir}"
         )

@@ -66,15 +66,8 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
         message contains no value, which might be the secret or a token."""
         if isinstance(section, dict):
             section = {name: value for name, value in section.items() if name not in _ADDED_BY_PATRONI}
-            if isinstance(location := section.get("data_dir"), str) and "path" not in section:
-                # `data_dir` may be a URL. Merge its settings into the section, and move the fields of `Options` among
-                # them into `options`.
-                settings = settings_of(location, section)
-                settings["data_dir"] = settings.pop("path")
-                from_url = settings.keys() - section.keys()
-                if options := {name: settings.pop(name) for name in from_url if name in OPTION_TYPES}:
-                    settings["options"] = overridden(dict(settings.get("options") or {}), options)
-                section = settings
+            if isinstance(section.get("data_dir"), str) and "path" not in section:
+                section = _with_settings_of_url(section)
         try:
             return msgspec.convert(section or {}, cls, strict=False)  # environment variables are strings
         except msgspec.ValidationError as error:
@@ -85,20 +78,24 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
 
         patronictl always connects. With a member's settings, it tries all the addresses that they name.
         """
-        member_settings = {name: value for name in _MEMBER_ONLY if (value := getattr(self, name)) is not None}
+        member_settings = {name: getattr(self, name) for name in _MEMBER_ONLY if getattr(self, name) is not None}
         addresses = listed(self.connect)
-        if patronictl and not addresses:
-            for setting in (self.address, self.peers, self.join, self.discover):
-                addresses += listed(setting)
-        elif not patronictl and addresses and member_settings:
+        if addresses and member_settings and not patronictl:
             raise ValueError(
                 f"`connect` is for a client, and `{next(iter(member_settings))}` for a member: remove one of them"
             )
-        if addresses:
-            for address in addresses:
-                if not re.fullmatch(r"\S+:\d{1,5}", address):
-                    raise ValueError(f"{address!r} is not an address: write it as host:port")
-            return {"connect": addresses, **self._common()}
+        if patronictl and not addresses:
+            for setting in (self.address, self.peers, self.join, self.discover):
+                addresses += listed(setting)
+        return self._client_arguments(addresses) if addresses else self._member_arguments(member_settings)
+
+    def _client_arguments(self, addresses: list[str]) -> dict[str, Any]:
+        for address in addresses:
+            if not re.fullmatch(r"\S+:\d{1,5}", address):
+                raise ValueError(f"{address!r} is not an address: write it as host:port")
+        return {"connect": addresses, **self._common()}
+
+    def _member_arguments(self, member_settings: dict[str, Any]) -> dict[str, Any]:
         if self.token is not None or self.token_file is not None:
             raise ValueError("a token is for a client with `connect`: a member needs `secret_file` or `tls`")
         if not (self.data_dir and self.address):
@@ -106,11 +103,12 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
         if not {"peers", "discover", "join"} & member_settings.keys():
             # Otherwise each machine would create a cluster of its own, and have a primary of its own.
             raise ValueError("a member needs `peers`, `discover` or `join`. For a single machine, write `peers: []`")
-        member_settings |= {
-            name: listed(member_settings[name]) for name in ("peers", "discover") if name in member_settings
-        }
+        for name in ("peers", "discover"):
+            if name in member_settings:
+                member_settings[name] = listed(member_settings[name])
         _check_own_port(self.address, member_settings.get("peers", []))
-        return {"path": member_settings.pop("data_dir"), "share": True, **member_settings, **self._common()}
+        path = member_settings.pop("data_dir")
+        return {"path": path, "share": True, **member_settings, **self._common()}
 
     def check(self) -> None:
         """Raise `ValueError` or `SecurityError` if the settings are wrong. Touches neither `data_dir` nor the
@@ -142,13 +140,25 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
         return with_files({name: getattr(self, name) for name in names} | {"tls": tls, "options": options})
 
 
+def _with_settings_of_url(section: dict[str, Any]) -> dict[str, Any]:
+    """If `data_dir` is a URL, merge its settings into the section. The fields of `Options` go into `options`."""
+    settings = settings_of(section["data_dir"], section)
+    settings["data_dir"] = settings.pop("path")
+    from_url = settings.keys() - section.keys()
+    options = {name: settings.pop(name) for name in from_url if name in OPTION_TYPES}
+    if options:
+        settings["options"] = overridden(dict(settings.get("options") or {}), options)
+    return settings
+
+
 def _check_own_port(address: str, peers: list[str]) -> None:
     """Raise `ValueError` if `peers` lists several machines, and this one only with another port. That typo would create
     a cluster with an additional member that never starts."""
     by_host = {peer.rpartition(":")[0]: peer for peer in peers}
-    if address not in peers and len(by_host) > 1 and (listed := by_host.get(address.rpartition(":")[0])):
+    same_host = by_host.get(address.rpartition(":")[0])
+    if same_host and address not in peers and len(by_host) > 1:
         raise ValueError(
-            f"`peers` has this machine as {listed}, but `address` is {address}: use the same port in both. If the "
+            f"`peers` has this machine as {same_host}, but `address` is {address}: use the same port in both. If the "
             "machine runs two members, list both in `peers`"
         )
 

@@ -65,6 +65,74 @@ MAX_QUOTAS = 200
 _CERTIFICATE = "When this node's certificate ends, in seconds since the epoch"
 
 
+def _status_metrics(status: Status) -> Iterable[Metric]:
+    """Yield the figures that have no labels."""
+    for name, meaning in GAUGES.items():
+        yield GaugeMetricFamily(f"replidict_{name}", meaning, value=getattr(status, name))
+    for name, meaning in COUNTERS.items():
+        yield CounterMetricFamily(f"replidict_{name}", meaning, getattr(status, name))
+    for name, meaning, value in (
+        ("max_dict_bytes", "Size beyond which the dict refuses to grow", status.max_dict_bytes),
+        ("room_bytes", "Bytes that this node may still store on its disk", status.room_bytes),
+        ("certificate_end_time_seconds", _CERTIFICATE, status.certificate_ends),
+        ("gil_wait_seconds", "How long this node has recently waited for the GIL each time", status.gil_wait),
+        ("disk_wait_seconds", "How long this node's recent writes to its disk took", status.disk_wait),
+        ("lock_waiters", "Requests that wait for a lock or a permit", status.waiting),
+        ("has_leader", "Whether this node knows a leader", status.leader is not None),
+        ("read_only", "Whether this node has lost its files, and refuses writes", status.read_only is not None),
+        ("stuck_seconds", "For how long this node has been stuck, usually on its disk", status.stuck_seconds),
+        ("other_cluster", "Whether this node has noticed a second cluster", bool(status.other_cluster)),
+        ("archive_lag_seconds", "Age of the oldest change that is not in the archive yet", status.archive_lag),
+        ("repaired_time_seconds", "When it last repaired its damaged files", status.repaired_at),
+        ("peers", "Other members", len(status.peers)),
+        ("peers_connected", "Other members it is connected to", len(status.connected)),
+    ):
+        if value is not None:
+            yield GaugeMetricFamily(f"replidict_{name}", meaning, value)
+
+
+def _role_metric(status: Status) -> Metric:
+    family = GaugeMetricFamily("replidict_role", "1 for the role of this node, 0 for the others", labels=["role"])
+    for role in ROLES:
+        family.add_metric([role], role == status.role)
+    return family
+
+
+def _round_trip_metric(seconds_by_peer: dict[str, float]) -> Metric:
+    meaning = "How long each member has recently taken to answer this leader"
+    family = GaugeMetricFamily("replidict_peer_round_trip_seconds", meaning, labels=["peer"])
+    for address, seconds in sorted(seconds_by_peer.items()):
+        family.add_metric([address], seconds)
+    return family
+
+
+def _zone_metric(status: Status) -> Metric:
+    family = GaugeMetricFamily("replidict_zone_voters", "Voters in each zone", labels=["zone"])
+    for zone, count in Counter(status.voter_zones).items():
+        family.add_metric([zone], count)
+    return family
+
+
+def _node_metric(status: Status) -> Metric:
+    labels = {
+        "version": __version__,
+        "address": status.address or "",
+        "node_id": status.node_id,
+        "cluster_id": status.cluster_id,
+    }
+    if status.zone:
+        labels["zone"] = status.zone
+    return InfoMetricFamily("replidict_node", "Which node this is", value=labels)
+
+
+def _job_metric(queues: dict[str, JobCounts]) -> Metric:
+    family = GaugeMetricFamily("replidict_jobs", "Jobs of each queue, by state", labels=["queue", "state"])
+    for prefix, counts in _limited(queues).items():
+        for state, count in counts._asdict().items():
+            family.add_metric([prefix, state], count)
+    return family
+
+
 def _limited(queues: dict[str, JobCounts]) -> dict[str, JobCounts]:
     """Return the queues with the most jobs, and one entry for all others."""
     if len(queues) <= MAX_QUEUES:
@@ -146,57 +214,14 @@ class Collector(registry.Collector):
 
     def _collect(self, sees_prefix: Callable[[str], bool]) -> Iterable[Metric]:
         status = self._dict.status()
-        for name, meaning in GAUGES.items():
-            yield GaugeMetricFamily(f"replidict_{name}", meaning, value=getattr(status, name))
-        for name, meaning in COUNTERS.items():
-            yield CounterMetricFamily(f"replidict_{name}", meaning, getattr(status, name))
-        for name, meaning, value in (
-            ("max_dict_bytes", "Size beyond which the dict refuses to grow", status.max_dict_bytes),
-            ("room_bytes", "Bytes that this node may still store on its disk", status.room_bytes),
-            ("certificate_end_time_seconds", _CERTIFICATE, status.certificate_ends),
-            ("gil_wait_seconds", "How long this node has recently waited for the GIL each time", status.gil_wait),
-            ("disk_wait_seconds", "How long this node's recent writes to its disk took", status.disk_wait),
-            ("lock_waiters", "Requests that wait for a lock or a permit", status.waiting),
-            ("has_leader", "Whether this node knows a leader", status.leader is not None),
-            ("read_only", "Whether this node has lost its files, and refuses writes", status.read_only is not None),
-            ("stuck_seconds", "For how long this node has been stuck, usually on its disk", status.stuck_seconds),
-            ("other_cluster", "Whether this node has noticed a second cluster", bool(status.other_cluster)),
-            ("archive_lag_seconds", "Age of the oldest change that is not in the archive yet", status.archive_lag),
-            ("repaired_time_seconds", "When it last repaired its damaged files", status.repaired_at),
-            ("peers", "Other members", len(status.peers)),
-            ("peers_connected", "Other members it is connected to", len(status.connected)),
-        ):
-            if value is not None:
-                yield GaugeMetricFamily(f"replidict_{name}", meaning, value)
-        role = GaugeMetricFamily("replidict_role", "1 for the role of this node, 0 for the others", labels=["role"])
-        for each in ROLES:
-            role.add_metric([each], each == status.role)
-        yield role
+        yield from _status_metrics(status)
+        yield _role_metric(status)
         if seconds_by_peer := round_trips(self._dict):
-            meaning = "How long each member has recently taken to answer this leader"
-            trips = GaugeMetricFamily("replidict_peer_round_trip_seconds", meaning, labels=["peer"])
-            for address, seconds in sorted(seconds_by_peer.items()):
-                trips.add_metric([address], seconds)
-            yield trips
+            yield _round_trip_metric(seconds_by_peer)
         if status.voter_zones:
-            voters = GaugeMetricFamily("replidict_zone_voters", "Voters in each zone", labels=["zone"])
-            for zone, count in Counter(status.voter_zones).items():
-                voters.add_metric([zone], count)
-            yield voters
-        jobs = GaugeMetricFamily("replidict_jobs", "Jobs of each queue, by state", labels=["queue", "state"])
+            yield _zone_metric(status)
         self._update_counts()
-        visible_queues = {prefix: counts for prefix, counts in self._queues.items() if sees_prefix(prefix)}
-        for prefix, counts in _limited(visible_queues).items():
-            for state, count in counts._asdict().items():
-                jobs.add_metric([prefix, state], count)
-        yield jobs
+        yield _job_metric({prefix: counts for prefix, counts in self._queues.items() if sees_prefix(prefix)})
         if quotas := [quota for quota in self._quotas if sees_prefix(quota.prefix)]:
             yield from _quota_metrics(quotas)
-        node_info = {
-            "version": __version__,
-            "address": status.address or "",
-            "node_id": status.node_id,
-            "cluster_id": status.cluster_id,
-            **({"zone": status.zone} if status.zone else {}),
-        }
-        yield InfoMetricFamily("replidict_node", "Which node this is", value=node_info)
+        yield _node_metric(status)

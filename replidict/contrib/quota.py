@@ -8,7 +8,7 @@ import warnings
 from typing import Any
 from weakref import WeakValueDictionary
 
-from replidict import NotCommitted, OutcomeUnknown, ReplicatedDict
+from replidict import NotCommitted, OutcomeUnknown, Quota, ReplicatedDict
 from replidict.api.for_adapters import full_prefix, printable, supports_quotas, warn_of_quota_size
 from replidict.contrib.entries import before_a_write
 from replidict.errors import MissingRight
@@ -44,19 +44,28 @@ def ensure_quota(
         _warn_of_wide_quota(d, within, prefix)
     if not is_supported:
         _warn_of_no_quota(d, prefix, max_bytes, "the cluster is below feature level 6. Finish the upgrade, and run")
-    elif current_quota is None or (replace and (current_quota.max_bytes, current_quota.evict) != (max_bytes, True)):
-        try:
-            d.set_quota(prefix, max_bytes, evict=True)
-        except MissingRight:
-            if current_quota is None or not current_quota.evict:
-                why = "a token can't set one. Let it write that prefix, and run this with the cluster's secret"
-                _warn_of_no_quota(d, prefix, max_bytes, why)
-            warn_of_quota_size(d, prefix)
-        except OutcomeUnknown as error:
-            raise NotCommitted("this write was not sent, because no majority confirmed its quota in time") from error
+    elif current_quota is None or (replace and not _evicts_at(current_quota, max_bytes)):
+        _set_quota(d, prefix, max_bytes, current_quota)
     else:
         warn_of_quota_size(d, prefix)
     _ensured[id(d), prefix, max_bytes, is_supported] = d
+
+
+def _evicts_at(quota: Quota, max_bytes: int) -> bool:
+    return quota.evict and quota.max_bytes == max_bytes
+
+
+def _set_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, current_quota: Quota | None) -> None:
+    """Set an evicting quota. A token can't, so it only warns if the prefix has none."""
+    try:
+        d.set_quota(prefix, max_bytes, evict=True)
+    except MissingRight:
+        if current_quota is None or not current_quota.evict:
+            why = "a token can't set one. Let it write that prefix, and run this with the cluster's secret"
+            _warn_of_no_quota(d, prefix, max_bytes, why)
+        warn_of_quota_size(d, prefix)
+    except OutcomeUnknown as error:
+        raise NotCommitted("this write was not sent, because no majority confirmed its quota in time") from error
 
 
 def warn_of_sessions(d: ReplicatedDict[str, Any], prefix: str, quota_prefix: str) -> None:

@@ -195,25 +195,30 @@ def with_files(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Turn `token_file` into a `TokenFile` as `token`, and `secret_file` into `SecretFiles` as `secret`. Reads no
     file. Also moves the fields of `Options` into the `options`."""
     settings = dict(arguments)
-    if settings.get("max_feature_level") is None:  # an unset level must not lift a hold that the `options` have
-        settings.pop("max_feature_level", None)
-    if loose_options := {name: argument_of(name, settings.pop(name)) for name in OPTION_TYPES if name in settings}:
-        defaults = Options()
-        options = settings.get("options") or defaults
-        set_in_options = {
-            name: getattr(options, name) for name in loose_options if getattr(options, name) != getattr(defaults, name)
-        }
-        settings["options"] = replace(
-            options, **overridden(set_in_options, loose_options, "the URL or argument outside of `options`")
-        )
+    _move_into_options(settings)
     for name in ("token", "secret"):
         if settings.get(name) is not None and settings.get(f"{name}_file") is not None:
             raise ValueError(f"give either `{name}` or `{name}_file`, not both")
     if (file := settings.pop("token_file", None)) is not None:
         settings["token"] = TokenFile(_absolute(file))
     if (files := settings.pop("secret_file", None)) is not None:
-        settings["secret"] = SecretFiles(tuple(map(_absolute, files if isinstance(files, list | tuple) else [files])))
+        paths = files if isinstance(files, list | tuple) else [files]
+        settings["secret"] = SecretFiles(tuple(map(_absolute, paths)))
     return settings
+
+
+def _move_into_options(settings: dict[str, Any]) -> None:
+    """Move the settings that are fields of `Options` into `settings["options"]`, whose own values they override."""
+    if settings.get("max_feature_level") is None:  # an unset level must not lift a hold that the `options` have
+        settings.pop("max_feature_level", None)
+    loose = {name: argument_of(name, settings.pop(name)) for name in OPTION_TYPES if name in settings}
+    if not loose:
+        return
+    defaults = Options()
+    options = settings.get("options") or defaults
+    also_set = {name: getattr(options, name) for name in loose if getattr(options, name) != getattr(defaults, name)}
+    merged = overridden(also_set, loose, "the URL or argument outside of `options`")
+    settings["options"] = replace(options, **merged)
 
 
 def _absolute(file: str | os.PathLike[str]) -> str:

@@ -346,11 +346,12 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     @override
     def run_elect_coordinator(self) -> None:
         for group_id in list(self._hooks_elected_leader):
-            if not _is_held(self._leading.get(group_id)):  # not elected, or the lock was lost
-                with _translated():
-                    lock = self._d.lock(_leader(group_id), ttl=self._ttl, info=_text(self._member_id))
-                    if not lock.acquire(blocking=False):
-                        continue
+            if _is_held(self._leading.get(group_id)):
+                continue  # this coordinator is the leader already
+            with _translated():
+                lock = self._d.lock(_leader(group_id), ttl=self._ttl, info=_text(self._member_id))
+                is_elected = lock.acquire(blocking=False)
+            if is_elected:
                 self._leading[group_id] = lock
                 event = coordination.LeaderElected(group_id, self._member_id)
                 self._hooks_elected_leader[group_id].run(event)
@@ -387,12 +388,12 @@ class ReplidictLock(locking.Lock):
     def acquire(self, blocking: bool | float = True, shared: bool = False, timeout: float | None = None) -> bool:
         if timeout is None and not isinstance(blocking, bool):
             timeout = blocking
-        # A negative timeout is already over, except for -1, which means forever, as it does for `threading.Lock`.
-        seconds = -1 if timeout is None or timeout == -1 or timeout > SECONDS_MAX else max(timeout, 0)
+        seconds = _lock_timeout(timeout)
         with _translated():
             lock = self._dict().lock(self._lock_name_in_cluster, ttl=self._ttl, shared=shared)
-            if not (lock.acquire(timeout=seconds) if blocking else lock.acquire(blocking=False)):
-                return False
+            is_acquired = lock.acquire(timeout=seconds) if blocking else lock.acquire(blocking=False)
+        if not is_acquired:
+            return False
         self._acquired.add(lock)
         self._held.append(lock)
         return True
@@ -425,6 +426,13 @@ class ReplidictLock(locking.Lock):
             tokens = [each.token for each in self._dict().locks() if each.name == self._lock_name_in_cluster]
             broken = [self._dict().break_lock(self._lock_name_in_cluster, token=token) for token in tokens]
         return any(broken)
+
+
+def _lock_timeout(timeout: float | None) -> float:
+    """Convert tooz's timeout for `Lock.acquire`. For both, -1 means forever, as it does for `threading.Lock`."""
+    if timeout is None or timeout == -1 or timeout > SECONDS_MAX:
+        return -1
+    return max(timeout, 0)  # any other negative timeout is already over
 
 
 def _is_held(lock: Lock | None) -> bool:

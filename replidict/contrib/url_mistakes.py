@@ -60,27 +60,35 @@ def _mistakes(url: str) -> Iterator[str]:
     parts = urlsplit(url)
     if "#" in url:
         yield "everything from # on is ignored in replidict's URL: if the # belongs to a path or a secret, write %23"
-    query = parse_qs(parts.query, keep_blank_values=True)
-    for name, values in query.items():
-        if name not in NAMES:
-            if not values[-1]:  # otherwise, the adapter refuses it
-                yield f"{unknown_setting(name, url)}. It is ignored"
-        elif name == "path":
-            yield "path= is ignored in replidict's URL: write replidict:///DIRECTORY"
-        # An empty `name=` is a mistake only for a credential. A name without `=` always is.
-        elif not values[-1] and (name in CREDENTIALS or name not in re.findall(r"(\w+)=", parts.query)):
-            yield f"{name} has no value in replidict's URL, so it is ignored: give one, or remove it"
-        elif len(set(values)) > 1 and not adds_up(name, values):
-            advice = "separate the addresses with commas" if name in ("connect", "peers") else "remove the others"
-            yield f"{name}= is repeated in replidict's URL, and only the last one counts: {advice}"
-        elif name in _EXACT and "\ufffd" in values[-1]:
-            yield f"a % in {name}= is read as an escape in replidict's URL: for a % itself, write %25"
+    for name, values in parse_qs(parts.query, keep_blank_values=True).items():
+        if mistake := _mistake_in_setting(name, values, url):
+            yield mistake
     for name in _EXACT:
         if re.search(rf"(^|&){name}=[^&]*\+", parts.query):
             yield f"a + in {name}= is read as a space in replidict's URL: write %2B for a plus sign, or %20 for a space"
     for part in (parts.path, *_without_archive_options(parts.query).split("&")):
         for name in NAMES.intersection(_BURIED.findall(part)):
             yield f"{name}= is read as a part of what precedes it in replidict's URL: write PATH?NAME=A&NAME=B"
+
+
+def _mistake_in_setting(name: str, values: list[str], url: str) -> str | None:
+    """Describe the likely mistake in one setting of a URL, if it has one. `values` has each of its occurrences."""
+    value = values[-1]
+    if name not in NAMES:
+        return None if value else f"{unknown_setting(name, url)}. It is ignored"  # the adapter refuses one with a value
+    if name == "path":
+        return "path= is ignored in replidict's URL: write replidict:///DIRECTORY"
+    # An empty `name=` is a mistake only for a credential. A name without `=` always is.
+    has_equals_sign = name in re.findall(r"(\w+)=", urlsplit(url).query)
+    may_be_empty = has_equals_sign and name not in CREDENTIALS
+    if not value and not may_be_empty:
+        return f"{name} has no value in replidict's URL, so it is ignored: give one, or remove it"
+    if len(set(values)) > 1 and not adds_up(name, values):
+        advice = "separate the addresses with commas" if name in ("connect", "peers") else "remove the others"
+        return f"{name}= is repeated in replidict's URL, and only the last one counts: {advice}"
+    if name in _EXACT and "\ufffd" in value:  # the character that replaces an invalid escape
+        return f"a % in {name}= is read as an escape in replidict's URL: for a % itself, write %25"
+    return None
 
 
 def adds_up(name: str, texts: list[str]) -> bool:

@@ -157,17 +157,22 @@ class ReplidictBackend(KeyValueStoreBackend):
                 combined_revision = (write | part).commit(d)
                 if combined_revision:
                     return
-            while (revision := write.commit(d)) is None:  # another process has written the key
-                stored_value, stored_revision = d.versioned(key) or (None, None)
-                write.expected[key] = stored_revision
-                if stored_value is not None and self.decode(stored_value)["status"] == states.SUCCESS:
-                    break
+            revision = self._commit_unless_succeeded(d, key, write)
             # Never remember the revision of a success, or the next write would overwrite it without reading it.
             self._last_write = {} if revision is None or state == states.SUCCESS else {key: revision}
             if part is not None:
                 part.commit(d)
 
         self._cluster.call(store, wait_out_outage=True if state in states.READY_STATES else None)
+
+    def _commit_unless_succeeded(self, d: Dict, key: str, write: BlindWrite) -> int | None:
+        """Write a task's state, and return its revision. Returns None if the key has a success, which then stays."""
+        while (revision := write.commit(d)) is None:  # another process has written the key
+            stored_value, stored_revision = d.versioned(key) or (None, None)
+            write.expected[key] = stored_revision
+            if stored_value is not None and self.decode(stored_value)["status"] == states.SUCCESS:
+                return None
+        return revision
 
     # -- waiting for results ------------------------------------------------------------------------------------------
 

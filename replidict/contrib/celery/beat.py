@@ -241,18 +241,22 @@ class Scheduler(beat.Scheduler):
             if checked_entry is not entry or check_at <= time.time():
                 if not self._elect():  # storing the first records of a long schedule takes a while
                     return []
-                revision = self._load(entry)
-                check_at = time.time()
-                if revision is not None:
-                    is_due, seconds = self._is_due(entry)
-                    if is_due:
-                        due.append((entry, revision))
-                    else:
-                        check_at += seconds
+                due_revision, check_at = self._check_entry(entry)
+                if due_revision is not None:
+                    due.append((entry, due_revision))
             checks[name] = entry, check_at
         self._checks = checks
         self._checked_at = time.time()
         return sorted(due, key=lambda each: each[1])
+
+    def _check_entry(self, entry: ScheduleEntry) -> tuple[int | None, float]:
+        """Return the revision of an entry's record if the entry is due, or else None; and when to check it again."""
+        revision = self._load(entry)
+        now = time.time()
+        if revision is None:  # another beat has just written the record
+            return None, now
+        is_due, seconds = self._is_due(entry)
+        return (revision, now) if is_due else (None, now + seconds)
 
     def _is_due(self, entry: ScheduleEntry) -> tuple[bool, float]:
         """Return whether an entry is due, and the seconds until it should be checked again."""
@@ -269,20 +273,20 @@ class Scheduler(beat.Scheduler):
         d = self._dict()
         key = self._key(entry)
         record, revision = d.versioned(key) or (None, None)
-        if record is not None:
-            now = entry.default_now()
-            entry.total_run_count = record["total_run_count"]
-            if record["schedule"] == self._calendar(entry):
-                last_run = _last_run(record, now)
-                tolerance = wall_times.SCHEDULE_TOLERANCE if record["schedule"] else wall_times.TOLERANCE
-                if wall_times.is_impossible(last_run.timestamp(), now.timestamp(), tolerance):
-                    return d.set_if(key, self._corrected(entry, record, now), revision=revision)
-                # A schedule may compute in the zone of `last_run_at`, and the stored offset knows no daylight saving.
-                entry.last_run_at = last_run.astimezone(now.tzinfo) if last_run.tzinfo and now.tzinfo else last_run
-                return revision
-            # The schedule has changed. Count from now, or it might seem overdue, and run at once.
-            entry.last_run_at = now
-        return d.set_if(key, self._record(entry, entry.last_run_at, entry.total_run_count), revision=revision)
+        if record is None:
+            return d.set_if(key, self._record(entry, entry.last_run_at, entry.total_run_count), revision=None)
+        now = entry.default_now()
+        entry.total_run_count = record["total_run_count"]
+        if record["schedule"] != self._calendar(entry):
+            entry.last_run_at = now  # or the changed schedule might seem overdue, and run at once
+            return d.set_if(key, self._record(entry, now, entry.total_run_count), revision=revision)
+        last_run = _last_run(record, now)
+        tolerance = wall_times.SCHEDULE_TOLERANCE if record["schedule"] else wall_times.TOLERANCE
+        if wall_times.is_impossible(last_run.timestamp(), now.timestamp(), tolerance):
+            return d.set_if(key, self._corrected(entry, record, now), revision=revision)
+        # A schedule may compute in the zone of `last_run_at`, and the stored offset knows no daylight saving.
+        entry.last_run_at = last_run.astimezone(now.tzinfo) if last_run.tzinfo and now.tzinfo else last_run
+        return revision
 
     def _corrected(self, entry: ScheduleEntry, record: _Record, now: datetime) -> _Record:
         """Replace an entry's last run, which comes from a wrong clock, with the present. Returns the new record."""
@@ -372,34 +376,49 @@ def _last_run(record: _Record, now: datetime) -> datetime:
 
 def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
     """Return the arguments that open the dict, the prefix and the ttl."""
-    setting = app.conf.get("beat_replidict")
-    if setting is None:
-        setting = _setting_from_urls(app)
-    if is_url(setting):
-        setting = {"path": setting}
-    if not isinstance(setting, Mapping) or not (setting.get("path") or setting.get("connect")):
-        raise ImproperlyConfigured(
-            'the setting beat_replidict must be a dict with "path" and the other arguments of ReplicatedDict, such as '
-            '{"path": "beat", "address": ..., "peers": [...], "secret": ...}, or with "connect" and the addresses of a '
-            "cluster, or a URL such as replidict://?connect=HOST:PORT,HOST:PORT"
-        )
+    setting = _setting_as_mapping(app)
     with _blaming_the_setting():
-        arguments = {name: argument_of(name, value) for name, value in setting.items()}
-        arguments = with_files(settings_of(arguments.pop("path", None), arguments))
+        given = {name: argument_of(name, value) for name, value in setting.items()}
+        location = given.pop("path", None)
+        arguments = with_files(settings_of(location, given))
     prefix = arguments.pop("prefix", f"{PREFIX}{app.main or 'default'}/")
     ttl = arguments.pop("ttl", 10.0)
     if not isinstance(prefix, str):
         raise ImproperlyConfigured(f'beat_replidict["prefix"] is {prefix!r}: it must be a str')
-    if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 1 <= ttl <= 3600:
+    is_number = isinstance(ttl, int | float) and not isinstance(ttl, bool)
+    if not (is_number and 1 <= ttl <= 3600):
         raise ImproperlyConfigured(f'beat_replidict["ttl"] is {ttl!r}: it must be a number of seconds from 1 to 3600')
-    with _blaming_the_setting():  # check the arguments now: later, Celery would log the error as a long traceback
-        completed(arguments.get("path"), {name: value for name, value in arguments.items() if name != "path"}, [prefix])
-    if arguments.get("address") and all(arguments.get(name) is None for name in ("peers", "discover", "join")):
+    _check_arguments(arguments, prefix)
+    return arguments, prefix, ttl
+
+
+def _setting_as_mapping(app: Celery) -> Mapping[str, Any]:
+    """Return `beat_replidict`, or its default, with at least `path` or `connect`."""
+    setting = app.conf.get("beat_replidict")
+    if setting is None:
+        setting = _setting_from_urls(app)
+    if is_url(setting):
+        return {"path": setting}
+    if isinstance(setting, Mapping) and (setting.get("path") or setting.get("connect")):
+        return setting
+    raise ImproperlyConfigured(
+        'the setting beat_replidict must be a dict with "path" and the other arguments of ReplicatedDict, such as '
+        '{"path": "beat", "address": ..., "peers": [...], "secret": ...}, or with "connect" and the addresses of a '
+        "cluster, or a URL such as replidict://?connect=HOST:PORT,HOST:PORT"
+    )
+
+
+def _check_arguments(arguments: dict[str, Any], prefix: str) -> None:
+    """Check the arguments before the dict is opened. Later, Celery would log the error as a long traceback."""
+    without_path = {name: value for name, value in arguments.items() if name != "path"}
+    with _blaming_the_setting():
+        completed(arguments.get("path"), without_path, [prefix])
+    finds_members = any(arguments.get(name) is not None for name in ("peers", "discover", "join"))
+    if arguments.get("address") and not finds_members:
         raise ImproperlyConfigured(
             'beat_replidict has an "address", but no "peers", "discover" or "join". Each beat would be a cluster of '
             'its own, and would send every task. To create a cluster that others join, give "peers": []'
         )
-    return arguments, prefix, ttl
 
 
 def _setting_from_urls(app: Celery) -> dict[str, Any] | None:
@@ -433,7 +452,8 @@ def _shutdown_delayed() -> Iterator[None]:
     signal is handled at once."""
     in_main_thread = threading.current_thread() is threading.main_thread()  # no other thread runs handlers
     numbers = (signal.SIGTERM, signal.SIGINT) if in_main_thread else ()
-    handlers = {int(number): handler for number in numbers if callable(handler := signal.getsignal(number))}
+    installed = {int(number): signal.getsignal(number) for number in numbers}
+    handlers = {number: handler for number, handler in installed.items() if callable(handler)}
     delayed: list[tuple[int, threading.Timer]] = []
 
     def finish(frame: FrameType | None = None) -> None:

@@ -13,8 +13,9 @@ import uuid
 from collections.abc import Callable
 from contextlib import suppress
 from fnmatch import fnmatchcase
+from typing import Any
 
-from replidict import DictFull, DiskFull, HistoryLost, Registration
+from replidict import DictFull, DiskFull, Event, HistoryLost, Registration
 from replidict.api.for_adapters import NewValues, announce
 from replidict.contrib.celery.chunks import write_in_chunks
 from replidict.contrib.celery.site import ClusterAccess, Dict, logger
@@ -65,25 +66,26 @@ class BroadcastListener:
         # Senders write only to registered listeners, so retry a registration that is missing.
         if self._registration is None and time.monotonic() >= self._register_at:
             self._register()
+        while (event := self._next_event()) is not None:
+            message: str | None
+            match event.value:
+                case [str(message_id), int(length), str(chunk)]:  # a large message arrives in chunks
+                    message = self._join(message_id, length, chunk)
+                case whole:
+                    message = whole
+            if message is not None:
+                return message
+        self._drop_overdue()
+        return None
+
+    def _next_event(self) -> Event[str, Any] | None:
         while True:
             try:
-                event = self._messages.take()
+                return self._messages.take()
             except HistoryLost:
                 logger.warning(
                     "this process was disconnected or too slow, and may have missed broadcasts of %r", self._exchange
                 )
-                continue
-            if event is None:
-                if self._partial_messages:
-                    self._drop_overdue()
-                return None
-            message: str | None = event.value
-            # A large message arrives in chunks. `_join` returns None until it is complete.
-            match event.value:
-                case [str(name), int(length), str(chunk)]:
-                    message = self._join(name, length, chunk)
-            if message is not None:
-                return message
 
     def _join(self, message_id: str, length: int, chunk: str) -> str | None:
         """Add a chunk to its message, and return the message if it is complete."""

@@ -104,16 +104,18 @@ class ReplidictChannel(virtual.Channel):
 
     @override
     def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
-        """Declare a queue. A reply queue of the result backend `rpc://` also gets its lifetime renewed, because Celery
-        never deletes it."""
+        if queue and is_reply_queue(queue, kwargs.get("auto_delete", False)):
+            return self._declare_reply_queue(queue, passive, kwargs)
+        self._cluster.check_available()
+        declared = super().queue_declare(queue, passive, **kwargs)
+        # Arguments have no effect. Remember them, to warn once the queue is used for jobs.
+        if arguments := kwargs.get("arguments"):
+            self._unused_arguments[declared.queue] = list(arguments)
+        return declared
+
+    def _declare_reply_queue(self, queue: str, passive: bool, kwargs: dict[str, Any]) -> Any:
+        """Declare a queue of the result backend `rpc://`, and renew its lifetime, because Celery never deletes it."""
         arguments = kwargs.get("arguments") or {}
-        if not queue or not is_reply_queue(queue, kwargs.get("auto_delete", False)):
-            self._cluster.check_available()
-            declared = super().queue_declare(queue, passive, **kwargs)
-            # Arguments have no effect. Remember them, to warn once the queue is used for jobs.
-            if arguments:
-                self._unused_arguments[declared.queue] = list(arguments)
-            return declared
         self._declared_for_replies = queue  # `basic_consume` and `queue_bind` check this
         try:
             self._cluster.check_available()
@@ -192,14 +194,24 @@ class ReplidictChannel(virtual.Channel):
         if self._is_broadcast(exchange):
             self._unused_arguments.pop(queue, None)  # broadcasts are not stored, so they need no expiry and no limit
             self._listen(queue)
-            return
+        else:
+            self._store_binding(queue, exchange, routing_key, arguments)
+
+    def _store_binding(self, queue: str, exchange: str, routing_key: str, arguments: Any) -> None:
         key = self._cluster.folder("routes", "bindings", exchange, queue) + routing_key
         row = list(self.typeof(exchange).prepare_bind(queue, exchange, routing_key, arguments))
+
+        def store(d: Dict) -> None:
+            if d.get(key) != row:
+                d.set(key, row)
+
         try:
-            self._cluster.call(lambda d: d.get(key) == row or d.set(key, row))  # write only if it has changed
+            self._cluster.call(store)
         except (DictFull, DiskFull):
-            if self.typeof(exchange).type != "direct" or routing_key != queue:
-                raise  # Celery needs no binding for its usual routes, and a worker must start to empty the queues
+            # Celery needs no binding for its usual routes, and a worker must start to empty the queues.
+            is_usual_route = self.typeof(exchange).type == "direct" and routing_key == queue
+            if not is_usual_route:
+                raise
 
     @override
     def queue_unbind(
@@ -293,9 +305,9 @@ class ReplidictChannel(virtual.Channel):
         try:
             self._cluster.call(send)
         except ClusterUnavailable as error:
-            # A worker's replies and its consumer get the error unchanged.
-            if exchange.startswith("reply.") or (is_in_consumer.get() and not is_in_task()):
-                raise
+            is_workers_loop = is_in_consumer.get() and not is_in_task()
+            if is_workers_loop or exchange.startswith("reply."):
+                raise  # a worker must see a connection error, so that it connects again
             # kombu would retry a connection error for ever.
             raise OperationalError(f"the control command may not have reached the workers: {error}") from error
 
@@ -497,9 +509,10 @@ class ReplidictChannel(virtual.Channel):
         def take(_: Dict) -> Payload:
             if (payload := self._broadcast_for(queue)) is not None:
                 return payload
-            while (
-                self._has_jobs(queue) and (job := self._ensure_prefetcher().take_now(self._prefix(queue))) is not None
-            ):
+            while self._has_jobs(queue):
+                job = self._ensure_prefetcher().take_now(self._prefix(queue))
+                if job is None:
+                    break
                 if (payload := self._accept(job, queue, no_ack=False)) is not None:
                     return payload
             raise Empty
@@ -538,18 +551,20 @@ class ReplidictChannel(virtual.Channel):
     def _settle(self, tag: str, end: Callable[[Prefetcher, Prefetched], None]) -> None:
         """Acknowledge or reject a message. `end` finishes its job, or gives it back to the queue."""
         self.qos.ack(tag)
-        if (job := self._jobs.pop(tag, None)) is not None:
-            # A large message is stored in chunks. They must stay if the job will be delivered again, because it is
-            # given back, or because this worker has lost it.
-            must_remove_chunks = (
-                end is Prefetcher.finish and tag in self._chunks and not self._ensure_prefetcher().has_lost(job)
-            )
-            end(self._ensure_prefetcher(), job)
-            if must_remove_chunks:
-                self._remove_chunks(tag)
-            self._chunks.pop(tag, None)
-            if self.step():  # there is room for another job now, and one may be ready
-                self._wake()
+        job = self._jobs.pop(tag, None)
+        if job is None:
+            return
+        prefetcher = self._ensure_prefetcher()
+        # A large message is stored in chunks. They must stay if the job will be delivered again, because it is given
+        # back, or because this worker has lost it.
+        must_remove_chunks = tag in self._chunks and end is Prefetcher.finish and not prefetcher.has_lost(job)
+        end(prefetcher, job)
+        if must_remove_chunks:
+            self._remove_chunks(tag)
+        self._chunks.pop(tag, None)
+        has_next_job = self.step()  # there is room for another one now
+        if has_next_job:
+            self._wake()
 
     @override
     def close(self) -> None:

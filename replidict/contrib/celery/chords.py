@@ -26,9 +26,10 @@ class Chord:
     def __init__(self, cluster: ClusterAccess, group_id: str, lifetime: float | None) -> None:
         self._cluster = cluster
         self._prefix = cluster.folder("chords", str(group_id))
-        self._count_key, self._size_key, self._shape_key, self._parts_prefix = (
-            self._prefix + name for name in ("count", "size", "shape", "parts/")
-        )
+        self._count_key = self._prefix + "count"
+        self._size_key = self._prefix + "size"
+        self._shape_key = self._prefix + "shape"
+        self._parts_prefix = self._prefix + "parts/"
         self._ttl = 2 * lifetime if lifetime else None
 
     def size(self) -> int | None:
@@ -96,9 +97,12 @@ class Chord:
             return False
         if size is not None and count.value() >= size.value():
             return True
-        if self._ttl is not None and (count.ttl or 0) < self._ttl / 2:
+        if self._ttl is None:
+            return False
+        if count.ttl is None:  # the chord is new, and its other keys were stored with their ttl
             d.expire(self._count_key, self._ttl)
-            if count.ttl is not None:  # otherwise the chord is new
-                for key in lookup.under(self._prefix):
-                    d.expire(key, self._ttl)
+        elif count.ttl < self._ttl / 2:
+            d.expire(self._count_key, self._ttl)
+            for key in lookup.under(self._prefix):
+                d.expire(key, self._ttl)
         return False

@@ -100,10 +100,12 @@ def evict_reply_queues(cluster: ClusterAccess, d: Dict) -> bool:
     unread = {prefix.removesuffix("/"): sum(counts) for prefix, counts in queues.queues().items()}
     deadlines = d.sub(cluster.folder("reply-queues")).get_many(unread)
     older_half = sorted(deadlines, key=deadlines.__getitem__)[: (len(deadlines) + 1) // 2]
-    victims = [name for name in older_half if not unread[name]] or older_half
-    del victims[min(len(deadlines) // 10 + 1, EVICTED_MAX) :]
+    empty = [name for name in older_half if not unread[name]]
+    most = min(len(deadlines) // 10 + 1, EVICTED_MAX)
+    victims = (empty or older_half)[:most]
     for name in victims:
-        if unread[name] or not any(queues.queue(f"{name}/").counts()):  # a result may just have arrived
+        has_just_got_result = not unread[name] and any(queues.queue(f"{name}/").counts())
+        if not has_just_got_result:
             QueueChunks(cluster, d, name).destroy_queue()
     if dropped := sum(unread[name] for name in victims):
         logger.warning(

@@ -59,9 +59,16 @@ class ResultQuota:
         self.ensure()
         quota = next((each for each in d.quotas() if each.prefix == self._prefix), None)
         self._check_at = time.monotonic() + CHECK_EVERY
-        self._bytes_until_check = (quota.max_bytes if quota else self._max_bytes or 0) / CHECKS_PER_QUOTA
-        if quota is None or not quota.evicted or quota.used_bytes + size < 0.9 * quota.max_bytes:
+        max_bytes = quota.max_bytes if quota else self._max_bytes
+        self._bytes_until_check = (max_bytes or 0) / CHECKS_PER_QUOTA
+        if quota is None:
             return
+        is_nearly_full = quota.used_bytes + size >= 0.9 * quota.max_bytes
+        if quota.evicted and is_nearly_full:
+            self._warn_of_eviction(d, quota.max_bytes, decode)
+
+    def _warn_of_eviction(self, d: Dict, max_bytes: int, decode: Callable[[Any], Any]) -> None:
+        """Log a warning, unless a process of the cluster has done so within `WARN_EVERY`."""
         key = self._cluster.prefix + "warned-of-eviction"
         with suppress(DictFull):
             if key not in d and d.add(key, True, ttl=WARN_EVERY):
@@ -70,7 +77,7 @@ class ResultQuota:
                     "Their tasks then look PENDING. Use ignore_result=True for results that nobody reads, or raise "
                     "the quota with max_bytes= in the URL or with: replidict quota set %s SIZE --evict",
                     self._oldest_age(d, decode),
-                    quota.max_bytes,
+                    max_bytes,
                     shlex.quote(self._prefix),
                 )
 

@@ -122,19 +122,30 @@ class ClusterAccess:
         `OUTAGE_MAX` seconds, if necessary on a new connection. By default, only the calls of a running task do that."""
         if wait_out_outage is None:
             wait_out_outage = is_in_task()
+        if wait_out_outage:
+            return self._call_through_outage(function)
+        began = time.monotonic()
+        is_retry = began < getattr(self._retrying, "until", 0)  # Celery is repeating a call that has timed out
+        try:
+            d = self.open()
+            if is_retry:
+                d = with_timeout(d, RETRY_SHARE * self._timeout)
+            return function(d)
+        except ReplidictError as error:
+            self._note_failure(error, began)
+            raise self.convert(error) from error.__cause__
+
+    def _call_through_outage(self, function: Callable[[Dict], T]) -> T:
         began = time.monotonic()
         has_warned = False
-        is_retry = began < getattr(self._retrying, "until", 0)
         while True:
             d = None
             try:
                 d = self.open()
-                if wait_out_outage:
-                    return function(self._with_long_timeout(d))
-                return function(with_timeout(d, RETRY_SHARE * self._timeout) if is_retry else d)
+                return function(self._with_long_timeout(d))
             except ReplidictError as error:
-                now = time.monotonic()
-                may_retry = wait_out_outage and self.is_temporary(error, d) and now < began + OUTAGE_MAX
+                has_time_left = time.monotonic() < began + OUTAGE_MAX
+                may_retry = self.is_temporary(error, d) and has_time_left
                 if not may_retry:
                     self._note_failure(error, began)
                     raise self.convert(error) from error.__cause__

@@ -20,6 +20,7 @@ from typing_extensions import override
 from replidict import ReplicatedDict, ReplidictError, __version__
 from replidict.contrib.celery.broadcasts import BroadcastListener
 from replidict.contrib.celery.channel import ReplidictChannel
+from replidict.contrib.celery.chunks import Payload
 from replidict.contrib.celery.site import ClusterAccess, ClusterUnavailable, cluster_of, masked
 from replidict.contrib.celery.unused_settings import check_broker
 from replidict.contrib.celery.waiting import READ_WITHIN
@@ -108,15 +109,23 @@ class ReplidictTransport(virtual.Transport):
         self.wake()
 
     def _deliver_next(self) -> bool:
-        """Deliver one message, if there is one. Control commands come before tasks."""
+        """Deliver one message, if there is one."""
         try:
-            takers = (ReplidictChannel.next_broadcast, ReplidictChannel.next_job)
-            delivery = next(filter(None, (take(channel) for take in takers for channel in self.channels)), None)
+            delivery = self._next_message()
         except ReplidictError as error:
             raise self.cluster.convert(error) from None
-        if delivery is not None:
-            self._deliver(*delivery)
-        return delivery is not None
+        if delivery is None:
+            return False
+        self._deliver(*delivery)
+        return True
+
+    def _next_message(self) -> tuple[Payload, str] | None:
+        """Return a message that has arrived, and its queue. Control commands come before tasks."""
+        for take in (ReplidictChannel.next_broadcast, ReplidictChannel.next_job):
+            for channel in self.channels:
+                if (delivery := take(channel)) is not None:
+                    return delivery
+        return None
 
     def _step(self) -> None:
         for channel in self.channels:
@@ -144,13 +153,16 @@ class ReplidictTransport(virtual.Transport):
         reply_deadline = max(deadline, time.monotonic() + READ_WITHIN)
         while True:
             self._woken.clear()
-            if self._deliver_next() or self._is_interrupted:
+            is_delivered = self._deliver_next()
+            if is_delivered or self._is_interrupted:
                 self._is_interrupted = False
                 self.wake()  # more may have arrived for the event loop
                 return
             self._step()
             is_asking = any(channel.is_asking for channel in awaiting_replies)
-            if (seconds_left := (reply_deadline if is_asking else deadline) - time.monotonic()) <= 0:
+            wait_until = reply_deadline if is_asking else deadline
+            seconds_left = wait_until - time.monotonic()
+            if seconds_left <= 0:
                 raise TimeoutError("no message has arrived")
             self._woken.wait(min(seconds_left, CHECK_EVERY))
 

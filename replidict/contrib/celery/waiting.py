@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Collection, Generator
+from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import ExitStack, closing, suppress
 from math import inf
 from typing import Any
@@ -52,11 +52,7 @@ class StateWait:
             d = None
             try:
                 d = self._cluster.open()
-                with closing(self._follow(d)) as values:
-                    for key, revision, value in values:
-                        if key in self._keys and revision > self._revisions.get(key, 0):
-                            self._revisions[key] = revision
-                            yield key, value
+                yield from self._new_states(d)
             except HistoryLost:
                 self._pause(0)
             except ReplidictError as error:
@@ -65,19 +61,24 @@ class StateWait:
                 self._woken.clear()
                 self._pause(RETRY_AFTER)
 
+    def _new_states(self, d: Dict) -> Generator[tuple[str, Any]]:
+        """Like `_follow`, but leave out other keys, and the states that were yielded before."""
+        with closing(self._follow(d)) as values:
+            for key, revision, value in values:
+                if key in self._keys and revision > self._revisions.get(key, 0):
+                    self._revisions[key] = revision
+                    yield key, value
+
     def _follow(self, d: Dict) -> Generator[tuple[str, int, Any]]:
         """Yield the key, revision and value of each awaited key's current state, and then of each change. Ends when the
         caller has removed all keys from `_keys`."""
-        watches_all = len(self._keys) > WATCHES_MAX
         with ExitStack() as stack:
-            # Start watching before the read, so that no change is missed. For many keys, one watch covers all results.
-            watches = [
-                stack.enter_context(closing(NewValues(d, key, self._woken.set, is_prefix=watches_all)))
-                for key in ([self._cluster.folder("results")] if watches_all else self._keys)
-            ]
+            # Start watching before the read, so that no change is missed.
+            watches = [stack.enter_context(closing(watch)) for watch in self._open_watches(d)]
             # The read gets some time even if the deadline has passed, so that a finished result is still returned.
             seconds = min(max(self._deadline - time.monotonic(), READ_WITHIN), OUTAGE_MAX)
-            for key, stored in Lookup(d, linearizable=False, timeout=seconds).keys(list(self._keys)).items():
+            current = Lookup(d, linearizable=False, timeout=seconds).keys(list(self._keys))
+            for key, stored in current.items():
                 yield key, stored.revision, stored.value()
             while self._keys:
                 self._woken.clear()
@@ -86,6 +87,14 @@ class StateWait:
                         yield event.key, event.revision, event.value
                 if self._keys:
                     self._pause(self._interval)
+
+    def _open_watches(self, d: Dict) -> Iterator[NewValues]:
+        """Open a watch for each key or, if there are many, one for all results."""
+        if len(self._keys) > WATCHES_MAX:
+            yield NewValues(d, self._cluster.folder("results"), self._woken.set, is_prefix=True)
+        else:
+            for key in self._keys:
+                yield NewValues(d, key, self._woken.set, is_prefix=False)
 
     def _pause(self, seconds: float) -> None:
         """Call `on_interval` if it is due, and then wait for a change, for at most `seconds`. Raises Celery's

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar
-from functools import partial, update_wrapper
+from functools import partial, wraps
 from typing import Any
 
 from celery import bootsteps, current_task, signals, states, version_info
@@ -34,21 +34,20 @@ class ConsumerStep(bootsteps.StartStopStep):
         """Patch Celery's consumer, so that acknowledgements wake its loop, and tasks that it has lost don't run."""
         super().__init__(consumer, **kwargs)
         self._loop_thread = 0
-        call_soon = consumer.call_soon
-
-        def call_and_wake(*args: Any, **kwargs: Any) -> Any:
-            """Celery 5.6 doesn't wake its loop when a pool's thread or greenlet hands it an acknowledgement."""
-            promise = call_soon(*args, **kwargs)
-            if threading.get_ident() != self._loop_thread and (connection := consumer.connection) is not None:
-                connection.transport.interrupt()
-            return promise
-
-        consumer.call_soon = call_and_wake
-        # Let the transport recognize the calls that come from the worker's own loop.
+        consumer.call_soon = partial(self._call_soon_and_wake, consumer, consumer.call_soon)
         consumer.start = partial(_as_consumer, consumer.start)
-        # These two methods run a task whose ETA has come. Make them skip one that is back in the queue.
-        for name in ("apply_eta_task", "_limit_post_eta"):
-            setattr(consumer, name, update_wrapper(partial(_unless_lost, run := getattr(consumer, name)), run))
+        # These two methods run a task whose ETA has come.
+        consumer.apply_eta_task = _unless_lost(consumer.apply_eta_task)
+        consumer._limit_post_eta = _unless_lost(consumer._limit_post_eta)
+
+    def _call_soon_and_wake(self, consumer: Any, call_soon: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Celery 5.6 doesn't wake its loop when a pool's thread or greenlet hands it an acknowledgement."""
+        promise = call_soon(*args, **kwargs)
+        if threading.get_ident() != self._loop_thread:
+            connection = consumer.connection
+            if connection is not None:
+                connection.transport.interrupt()
+        return promise
 
     @override
     def start(self, consumer: Any) -> None:
@@ -66,6 +65,7 @@ class ConsumerStep(bootsteps.StartStopStep):
 
 
 def _as_consumer(start: Callable[[], object]) -> None:
+    """Run the worker's loop, so that the transport can recognize the calls that come from it."""
     token = is_in_consumer.set(True)
     try:
         start()
@@ -73,11 +73,16 @@ def _as_consumer(start: Callable[[], object]) -> None:
         is_in_consumer.reset(token)
 
 
-def _unless_lost(run: Callable[..., object], task: Any, *args: Any) -> None:
-    """Run a task whose ETA has come, unless it is back in the queue. Celery 5.6 keeps such tasks under gevent, and no
-    release notices the loss while its pool blocks its loop."""
-    if not task.message.channel.has_lost(task.message.delivery_tag):
-        run(task, *args)
+def _unless_lost(run: Callable[..., object]) -> Callable[..., None]:
+    """Make a method that runs a task skip one that is back in the queue. Celery 5.6 keeps such tasks under gevent, and
+    no release notices the loss while its pool blocks its loop."""
+
+    @wraps(run)
+    def run_unless_lost(task: Any, *args: Any) -> None:
+        if not task.message.channel.has_lost(task.message.delivery_tag):
+            run(task, *args)
+
+    return run_unless_lost
 
 
 def note_refused_retry(headers: dict[str, Any], error: Exception) -> None:
