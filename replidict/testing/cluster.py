@@ -18,6 +18,7 @@ from replidict.api.replicated_dict import ReplicatedDict
 from replidict.errors import ReplidictError, counted
 from replidict.fsm.values.codec import DEFAULT_CODEC, Codec
 from replidict.node.lifecycle.node_runner import NodeRunner
+from replidict.node.raft_node import RaftNode
 from replidict.options import Options, Seconds
 from replidict.runtime.operating_system import listen_alone
 from replidict.runtime.threads import Latch, clock
@@ -433,15 +434,17 @@ class Cluster:
         """Advance the cluster's clock, which decides what has expired, and then the clocks of the lease holders."""
         leader = self.leader()
         nodes = {i: runner_of(self[i]).node for i in self._running_nodes()}
-        new_time_ms = max((node.cluster_clock.now() for node in nodes.values()), default=0) + round(seconds * 1000)
+        now_ms = max((node.cluster_clock.now() for node in nodes.values()), default=0)
+        new_time_ms = now_ms + round(seconds * 1000)
         for i in sorted(nodes, key=lambda i: i != leader):  # the leader first, because its clock is authoritative
             self._in_thread(i, partial(nodes[i].cluster_clock.skip_to, new_time_ms))
         if leader is not None:
-            node = nodes[leader]
-            self._wait_until(
-                lambda: node.call(partial(nothing_is_due, node)).result(), "the expired keys and leases are removed"
-            )
+            self._await_expiry(nodes[leader])
             self._settle()
         for i, node in nodes.items():
             self._in_thread(i, partial(node.leases.elapse, seconds))
         self._settle()
+
+    def _await_expiry(self, leader: RaftNode) -> None:
+        is_done = partial(nothing_is_due, leader)
+        self._wait_until(lambda: leader.call(is_done).result(), "the expired keys and leases are removed")

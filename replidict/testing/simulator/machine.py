@@ -396,14 +396,7 @@ class Machine:
         self._inbox = []
         self._idle_steps = 0
         self._busy_until = cluster.loop.now
-        try:
-            store = Store(self.disk.connect(), self.disk.uri, log_retain=cluster.options.log_retain)
-            if store.member.identity.address != self.location:
-                assert store.member.may_move
-                store.member.move(self.location)
-            self.parts = NodeParts(store, self._settings(), self._environment(), node_class=SimulatedNode)
-        except StorageError as error:
-            raise Violation("restart", f"{self.address} can't restart from its own disk: {error}") from error
+        store, self.parts = self._load()
         assert isinstance(self.parts.node, SimulatedNode)
         self.node = self.parts.node
         self.node.feature_level.release = self.release
@@ -427,6 +420,17 @@ class Machine:
         self._schedule()
         for hook in self.on_start:
             hook()
+
+    def _load(self) -> tuple[Store, NodeParts]:
+        """Open the database on the disk, and assemble a node from it."""
+        try:
+            store = Store(self.disk.connect(), self.disk.uri, log_retain=self.cluster.options.log_retain)
+            if store.member.identity.address != self.location:
+                assert store.member.may_move
+                store.member.move(self.location)
+            return store, NodeParts(store, self._settings(), self._environment(), node_class=SimulatedNode)
+        except StorageError as error:
+            raise Violation("restart", f"{self.address} can't restart from its own disk: {error}") from error
 
     def _settings(self) -> MemberSettings:
         return MemberSettings(
@@ -605,7 +609,8 @@ class Machine:
         elif (due := self.node.idle_until()) == -inf:
             # A node that always requests its next step immediately must not freeze simulated time.
             pause = 0.0 if self._idle_steps < SPIN else min(0.01, 0.0005 * (self._idle_steps - SPIN))
-            self.cluster.counters["spins"] += 1 if self._idle_steps == SPIN else 0
+            if self._idle_steps == SPIN:
+                self.cluster.counters["spins"] += 1
             self._schedule_at(now + pause)
         else:
             since, reading, rate = self._clock[-1]
@@ -613,7 +618,7 @@ class Machine:
             self._schedule_at(min(true_due, now + LONGEST_PAUSE))
 
     def _step(self) -> None:
-        """Deliver the queued network events, run the queued jobs and a step of the node, and schedule the next one."""
+        """Run a step of the node, and schedule the next one. If the step fails, end the process."""
         node = self.node
         cluster = self.cluster
         self._timer = None
@@ -625,19 +630,8 @@ class Machine:
         self._inbox = []
         engine = node.engine
         indexes_before = (engine.state.last_applied, engine.log.last_index)
-        transport = self.transport
-        assert transport is not None
         try:
-            due = node.idle_until()
-            for event in inbox:
-                transport.handle(event)
-            self.before_step(node)
-            while self._jobs:
-                job = self._jobs.pop(0)
-                job()
-            if self._woken or node.is_due(due):
-                self._woken = False
-                node.step()
+            self._run_step(node, inbox)
             cluster.observer.stepped(self)
         except Crash:
             cluster.observer.knows_committed(self)
@@ -652,12 +646,25 @@ class Machine:
         finally:
             self._stepping = False
             self.end_step()
-        if inbox or indexes_before != (engine.state.last_applied, engine.log.last_index):
-            self._idle_steps = 0
-        else:
-            self._idle_steps += 1
+        had_effect = inbox or indexes_before != (engine.state.last_applied, engine.log.last_index)
+        self._idle_steps = 0 if had_effect else self._idle_steps + 1
         self._busy_until = self.step_end + cluster.step_time * self.slowness
         self._schedule()
+
+    def _run_step(self, node: SimulatedNode, inbox: list[Event]) -> None:
+        """Deliver the network events, run the queued jobs, and let the node take a step if it needs one."""
+        transport = self.transport
+        assert transport is not None
+        due = node.idle_until()
+        for event in inbox:
+            transport.handle(event)
+        self.before_step(node)
+        while self._jobs:
+            job = self._jobs.pop(0)
+            job()
+        if self._woken or node.is_due(due):
+            self._woken = False
+            node.step()
 
 
 # -- simulated cluster ------------------------------------------------------------------------------------------------

@@ -190,14 +190,7 @@ class Network:
             if not existing.opened or existing.peers.get(caller) != called:
                 self._call_again(caller, called)  # that connection may fail, or is to another member
             return
-        reachable = (
-            endpoint in self.ends
-            and endpoint != caller
-            and self.ends[endpoint].reachable
-            and self.ends[caller].reachable
-        )
-        reachable = reachable and not self.refusing[pair]
-        if not reachable or self.blocked[caller, endpoint] or self.blocked[endpoint, caller]:
+        if not self._can_connect(caller, endpoint):
             self._call_again(caller, called)
             return
         self._numbers += 1
@@ -205,6 +198,14 @@ class Network:
         self._connections[pair] = connection
         self.post(connection, endpoint, "call")
         self.loop.after(HANDSHAKE_TIMEOUT, partial(self._cut_unless_open, connection))
+
+    def _can_connect(self, caller: str, endpoint: str) -> bool:
+        if endpoint == caller or endpoint not in self.ends:
+            return False
+        are_running = self.ends[endpoint].reachable and self.ends[caller].reachable
+        is_refused = self.refusing[frozenset((caller, endpoint))]
+        is_blocked = self.blocked[caller, endpoint] or self.blocked[endpoint, caller]
+        return are_running and not is_refused and not is_blocked
 
     def endpoint_at(self, address: str) -> str:
         """Return the endpoint that a call to this address reaches, or an empty str if its machine has moved away."""
@@ -286,17 +287,24 @@ class Network:
         now = self.loop.now
         for address in connection.ends:
             channel = connection.channels[address]
-            in_flight = channel.sent - channel.delivered - len(channel.stalled)
-            # A random number of the messages in flight still arrives, unless they are held up or far too late.
-            none_can_arrive = channel.stalled or channel.last_arrival > now + SILENCE_TIMEOUT
-            arriving_count = 0 if none_can_arrive or self.rng.random() < 0.3 else self.rng.randint(0, in_flight)
+            arriving_count = self._draw_arriving_count(channel)
             channel.lost_after = channel.delivered + arriving_count
             channel.stalled.clear()
             if address in connection.noticed:
                 continue
             delay = self.rng.uniform(0.1, SILENCE_TIMEOUT) if slowly else self.rng.uniform(0.0, 0.02)
-            noticed_at = max(now + delay, channel.last_arrival if arriving_count else now)
+            noticed_at = now + delay
+            if arriving_count:  # those messages come first
+                noticed_at = max(noticed_at, channel.last_arrival)
             self.loop.at(noticed_at, partial(self._notice, connection, address, "lost" if slowly else "closed"))
+
+    def _draw_arriving_count(self, channel: Channel) -> int:
+        """Draw how many of the messages in flight still arrive after a cut."""
+        if channel.stalled or channel.last_arrival > self.loop.now + SILENCE_TIMEOUT:
+            return 0  # they are held up, or far too late
+        if self.rng.random() < 0.3:
+            return 0
+        return self.rng.randint(0, channel.sent - channel.delivered)
 
     def _notice(self, connection: SimulatedConnection, address: str, kind: Kind) -> None:
         """Let one end notice that a connection was cut, and have it reconnect."""
@@ -538,39 +546,46 @@ class SimulatedTransport(Transport):
         kind, connection, data = event
         if kind == "call":
             hello = self._hello_of_peer(connection)
-            connection.peers[self.address] = self.engine.name_of(hello.process.node_id, hello.address) or ""
-        peer = connection.peers.get(self.address, "")
-        node = self.wanted.get(peer)
-        open_connection = self._open_connections.get(peer)
-        if kind == "call":
-            self._on_call(connection, node)
+            peer = self.engine.name_of(hello.process.node_id, hello.address) or ""
+            connection.peers[self.address] = peer
+            self._on_call(connection, self.wanted.get(peer))
         elif kind == "identity":
             hello = self._hello_of_peer(connection)
             self.engine.on_identity_conflict(hello.address, hello.lineage)
         elif connection in self._non_member_connections:
             self._parted(connection, kind, data)
-        elif node is None:  # the peer is no longer wanted
+        elif (peer := connection.peers.get(self.address, "")) not in self.wanted:
             self._network.cut(connection)
-        elif kind == "message":
-            if open_connection is connection:
-                self.engine.on_message(peer, decode(data))
-        elif kind == "partial":
-            if open_connection is connection:
-                self.engine.on_partial_message(peer)
+        elif kind in ("answer", "open", "farewell"):
+            self._finish_handshake(event, self.wanted[peer])
+        else:
+            self._on_peer_event(event, self.wanted[peer])
+
+    def _finish_handshake(self, event: Event, node: Node) -> None:
+        kind, connection, data = event
+        if not self._admits(event):
+            return
+        if kind == "answer":
+            self._network.post(connection, connection.other(self.address), "open")
+        self._open(connection, node)
+        if kind == "farewell":
+            self.engine.on_message(node.id, decode(data))
+
+    def _on_peer_event(self, event: Event, node: Node) -> None:
+        """Tell the engine of an event, unless it concerns a connection that has been replaced."""
+        kind, connection, data = event
+        open_connection = self._open_connections.get(node.id)
+        is_open = open_connection is connection
+        if kind == "message" and is_open:
+            self.engine.on_message(node.id, decode(data))
+        elif kind == "partial" and is_open:
+            self.engine.on_partial_message(node.id)
+        elif kind in ("lost", "closed") and is_open:
+            self._lose(connection, node, kind)
         elif kind == "duplicate":
-            self.engine.on_duplicate(peer, data.decode())
-        elif kind in ("lost", "closed"):
-            if open_connection is connection:
-                self._lose(connection, node, kind)
-        elif kind == "refused":
-            if open_connection is None and self._closed.get(peer) is connection:
-                self.engine.peer_refused(peer)
-        elif self._admits(event):  # the kind is "answer", "open" or "farewell"
-            if kind == "answer":
-                self._network.post(connection, connection.other(self.address), "open")
-            self._open(connection, node)
-            if kind == "farewell":
-                self.engine.on_message(peer, decode(data))
+            self.engine.on_duplicate(node.id, data.decode())
+        elif kind == "refused" and open_connection is None and self._closed.get(node.id) is connection:
+            self.engine.peer_refused(node.id)
 
     def _lose(self, connection: SimulatedConnection, node: Node, kind: Kind) -> None:
         del self._open_connections[node.id]
@@ -611,18 +626,21 @@ class SimulatedTransport(Transport):
         hello = self._hello_of_peer(connection)
         name = connection.peers[self.address]
         if is_another(self.engine, name, hello):
-            code_and_reason: tuple[str, str] | None = "moved", f"another member has the address {hello.address} now"
-        else:
-            code_and_reason = refusal(self.engine, name, hello, is_last_check=kind != "call")
-        if code_and_reason is not None and code_and_reason[0] == "member":  # the other end is not a member
-            self._ask_for_members(event)
-        elif code_and_reason is not None:
-            self._network.refuse(connection, endpoint, *code_and_reason)
-        elif (existing := self._open_connections.get(name)) is not None and endpoint not in existing.ends:
+            self._network.refuse(connection, endpoint, "moved", f"another member has the address {hello.address} now")
+            return False
+        if (refused := refusal(self.engine, name, hello, is_last_check=kind != "call")) is not None:
+            code, why = refused
+            if code == "member":  # the other end is not a member
+                self._ask_for_members(event)
+            else:
+                self._network.refuse(connection, endpoint, code, why)
+            return False
+        existing = self._open_connections.get(name)
+        if existing is not None and endpoint not in existing.ends:
             raise Violation(
                 "one process", f"{self.address} accepts {endpoint} while it is connected to {existing.ends}"
             )
-        return code_and_reason is None
+        return True
 
     def _parted(self, connection: SimulatedConnection, kind: Kind, data: bytes) -> None:
         """Close the connection to a node that is not a member, and pass its list of members to the engine. Other

@@ -400,11 +400,11 @@ class _Run:
         self._run_for(self._seconds, lambda: False)
         self._nemesis.stop()
         world.trace.note("seed", "faults end")
-        self._run_for(FINISHING, lambda: all(program.done for program in self._programs))
+        self._run_for(FINISHING, self._have_programs_ended)
         for program in self._programs:
             program.cancel()
-        self._run_for(LEAVING, lambda: all(program.done for program in self._programs))
-        if not all(program.done for program in self._programs):
+        self._run_for(LEAVING, self._have_programs_ended)
+        if not self._have_programs_ended():
             self._fail(f"a workload was cancelled, and has not ended within {LEAVING:g} s")
         self._run_for(LEAVING, self._is_settled)
         if not self._is_settled():
@@ -423,6 +423,9 @@ class _Run:
         for program in self._programs:
             if program.error is not None:
                 self._fail(f"{program.name}: {_described(program.error)}", program.error)
+
+    def _have_programs_ended(self) -> bool:
+        return all(program.done for program in self._programs)
 
     def _is_settled(self) -> bool:
         """Whether all nodes are running and have applied the whole log, and no write is pending."""
