@@ -83,7 +83,10 @@ def exiting_on_signals() -> AbstractContextManager[None]:
     """Let SIGTERM and SIGHUP raise `SystemExit` during a `with` block, so that the block cleans up after itself."""
     if threading.current_thread() is not threading.main_thread():
         return nullcontext()
-    numbers = [signal.SIGTERM] if sys.platform == "win32" else [signal.SIGHUP, signal.SIGTERM]
+    if sys.platform == "win32":
+        numbers = [signal.SIGTERM]
+    else:
+        numbers = [signal.SIGHUP, signal.SIGTERM]
     return handling(numbers, lambda number: sys.exit(128 + number))
 
 
