@@ -122,7 +122,7 @@ def _write_from_current_copy(
         try:
             write, answer = yield from prepare()
         except Exception:
-            reraise_signal()
+            reraise_signal()  # a codec may have wrapped the exception of a signal handler
             raise
         if write is None:
             return None, answer
@@ -797,7 +797,10 @@ class Operations(Generic[K, V]):
         deadline = clock() + seconds
         written_count = 0
         results = list[cmd.Result]()
-        max_weight = self._max_weight(is_transaction=overhead > 0)  # a plain `Update` has no overhead per entry
+        max_weight: float = math.inf
+        if self._copy.proposals.has_token:  # with an access token, a command may have only so many operations
+            is_transaction = overhead > 0  # a plain `Update` has no overhead per entry
+            max_weight = BATCH_WORK // CHECKED_OPERATIONS if is_transaction else BATCH_WORK
         for part, size in in_commands(entries, self._options.max_command_bytes, overhead, max_weight):
             try:
                 seconds_left = max(deadline - clock(), 0.0) if written_count else seconds
@@ -810,12 +813,6 @@ class Operations(Generic[K, V]):
             results.append(result)
             written_count += len(part)
         return results
-
-    def _max_weight(self, is_transaction: bool) -> float:
-        """Return how much the keys of one command may weigh. Only a process with an access token has a limit."""
-        if not self._copy.proposals.has_token:
-            return math.inf
-        return BATCH_WORK // CHECKED_OPERATIONS if is_transaction else BATCH_WORK
 
     def increment(
         self,

@@ -358,8 +358,8 @@ class Prefetcher:
             if state is WAITING:
                 queue.was_empty = True
                 continue
-            if request is queue.last:
-                queue.end_batch(has_backlog=request.write.result is True)  # it was granted without waiting
+            if request is queue.last:  # only this one may wait for a job; if it didn't have to, there is a backlog
+                queue.end_batch(has_backlog=request.write.result is True)
             if state is HELD:
                 self._on_grant(queue, request)
             elif request.error is not None:

@@ -126,15 +126,11 @@ def _merged(access: Access, copy: DictCopy, query: q.Pairs | q.Count | q.Last) -
         return answer_to(copy, query)
     prefixes = access.visible(query_prefix)
     if len(prefixes) == 1:
-        return _answer_under(copy, query, prefixes[0])
+        return answer_to(copy, replace(query, prefix=q.pack_text(prefixes[0])))
     for _ in range(TRIES):
         if (answer := _answer_if_unchanged(copy, query, prefixes)) is not None:
             return answer
     return _answer_from_snapshot(copy, query, prefixes)  # these keys keep changing
-
-
-def _answer_under(copy: DictCopy, query: q.Pairs | q.Count | q.Last, prefix: str) -> Answer:
-    return answer_to(copy, replace(query, prefix=q.pack_text(prefix)))
 
 
 def _answer_if_unchanged(copy: DictCopy, query: q.Pairs | q.Count | q.Last, prefixes: tuple[str, ...]) -> Answer | None:
@@ -142,7 +138,7 @@ def _answer_if_unchanged(copy: DictCopy, query: q.Pairs | q.Count | q.Last, pref
     view = copy.machine.frozen_view(hide=False, if_small=True)  # it records the changes from now on
     if view is None:
         return None
-    answers = [_answer_under(copy, query, prefix) for prefix in prefixes]
+    answers = [answer_to(copy, replace(query, prefix=q.pack_text(prefix))) for prefix in prefixes]
     has_changed = any(type(key) is str and key.startswith(prefixes) for key in view.changed_keys())
     if not view.is_of(copy.machine.items) or has_changed:
         return None

@@ -54,8 +54,13 @@ def with_lists(data: Any, node: schema.Type, names: dict[str, str], path: str = 
     if isinstance(node, schema.UnionType):
         node = _member_for(data, node)
     if isinstance(data, dict):
+        if isinstance(node, schema.DictType):
+            return {key: with_lists(item, node.value_type, names, f"{path}[...]") for key, item in data.items()}
+        if not isinstance(node, _RECORDS):
+            return data
         if not isinstance(node, schema.NamedTupleType):
-            return _dict_with_lists(data, node, names, path)
+            present = {field.encode_name: field.type for field in node.fields if field.encode_name in data}
+            return data | {name: with_lists(data[name], present[name], names, f"{path}.{name}") for name in present}
         data = _as_list(data, node, names, path)
     types = _item_types(node, len(data))
     if types is None:
@@ -64,21 +69,6 @@ def with_lists(data: Any, node: schema.Type, names: dict[str, str], path: str = 
         with_lists(item, types[position], names, f"{path}[{position}]") if position < len(types) else item
         for position, item in enumerate(data)
     ]
-
-
-def _dict_with_lists(data: dict[Any, Any], node: schema.Type, names: dict[str, str], path: str) -> dict[Any, Any]:
-    """Apply `with_lists` to the values of a dict, or to the fields of a record."""
-    converted = dict(data)
-    if isinstance(node, schema.DictType):
-        for key, item in data.items():
-            converted[key] = with_lists(item, node.value_type, names, f"{path}[...]")
-    elif isinstance(node, _RECORDS):
-        for field in node.fields:
-            if (name := field.encode_name) in data:
-                converted[name] = with_lists(data[name], field.type, names, f"{path}.{name}")
-    else:
-        return data
-    return converted
 
 
 def _as_list(data: dict[Any, Any], node: schema.NamedTupleType, names: dict[str, str], path: str) -> list[Any]:

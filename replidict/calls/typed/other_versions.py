@@ -119,8 +119,9 @@ def _unknown_in_parts(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Un
         moves = {old_keys[key]: new_keys[key] for key in new_keys if key in old_keys}
     elif _is_list_of_records(old, new, stored):
         sample = next(iter(new_parts.values()), UNREADABLE)  # supplies the class of an item whose value is not known
-        old_items = _list_items(stored, old_parts, sample)
-        moves, unclear = paired(old_items, _list_items(data, new_parts, sample))
+        old_items = [ListItem(old_parts.get(position, sample), item) for position, item in enumerate(stored)]
+        new_items = [ListItem(new_parts.get(position, sample), item) for position, item in enumerate(data)]
+        moves, unclear = paired(old_items, new_items)
         for position in unclear:
             yield from _unplaced_fields(*old_items[position])
     else:
@@ -129,10 +130,6 @@ def _unknown_in_parts(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Un
         if target in new_parts and _has(stored, source):
             old_part = old_parts.get(source, UNREADABLE)
             yield from unknown_fields(old_part, stored[source], new_parts[target], data[target])
-
-
-def _list_items(data: Any, values: dict[int, Any], default: Any) -> list[ListItem]:
-    return [ListItem(values.get(position, default), item) for position, item in enumerate(data)]
 
 
 def _is_mixed_set(old: Any, new: Any) -> bool:
@@ -148,13 +145,10 @@ def _is_list_of_records(old: Any, new: Any, stored: Any) -> bool:
     kind: Any = type(new)
     if isinstance(stored, dict) or field_names(kind) is not None or not _has_nested(stored):
         return False
-    if kind is not tuple:
+    has_fixed_places = kind is tuple and 1 < len(stored) == len(new) == len(set(map(type, new)))  # one item per class
+    if not has_fixed_places:
         return True
-    new_kinds = [*map(type, new)]
-    has_one_of_each_class = 1 < len(stored) == len(new) == len(set(new_kinds))
-    if not has_one_of_each_class:
-        return True
-    return old is not UNREADABLE and [*map(type, old)] != new_kinds
+    return old is not UNREADABLE and [*map(type, old)] != [*map(type, new)]  # the places have other classes now
 
 
 def _not_known(kind: Any, old: Any, stored: Any) -> list[tuple[Any, Any]]:

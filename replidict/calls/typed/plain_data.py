@@ -132,8 +132,9 @@ def plain(value: Any, hook: Callable[[Any], Any], original: Any = None) -> Any:
     elif (fields := fields_of(value)) is not None:
         return plain_fields(value, fields, hook)
     if isinstance(value, Mapping):
-        originals = _entries_of(original)
-        return {_plain_key(key, hook): plain(item, hook, originals.get(key)) for key, item in value.items()}
+        if not isinstance(original, Mapping):
+            original = fields_of(original) or {}
+        return {_plain_key(key, hook): plain(item, hook, original.get(key)) for key, item in value.items()}
     if isinstance(value, SEQUENCES):
         has_originals = isinstance(original, SEQUENCES) and len(original) == len(value)
         pairs = zip(value, original if has_originals else [None] * len(value), strict=True)
@@ -142,13 +143,6 @@ def plain(value: Any, hook: Callable[[Any], Any], original: Any = None) -> Any:
     if isinstance(value, Set):
         return _plain_set(value, hook, original)
     return hook(value)
-
-
-def _entries_of(value: Any) -> Mapping[Any, Any]:
-    """Return the items of a mapping, or the fields of an object. Any other value has none."""
-    if isinstance(value, Mapping):
-        return value
-    return fields_of(value) or {}
 
 
 def _plain_set(value: Set[Any], hook: Callable[[Any], Any], original: Any) -> Any:

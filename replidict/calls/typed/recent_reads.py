@@ -42,7 +42,8 @@ class _Read(NamedTuple):
     """The name and the data of each field that the object lacks."""
 
     def is_origin_of(self, value: Any, field_ids: set[int]) -> bool:
-        """Whether a value, whose fields have these ids, is this object or a shallow copy of it."""
+        """Whether a value, whose fields have these ids, is this object or a shallow copy of it. A copy has the same
+        class, and shares at least half of the marks."""
         if value is self.owner:
             return True
         if type(value) is not type(self.owner) or not self.marks:
