@@ -255,6 +255,8 @@ class AttachedProcesses(CopyFeed[_Process]):
         process.pid = process.pid or message.pid
         process.accepted = True
         self._note_releases()
+        # Without a network, opening the dict starts no thread, because the program may still fork.
+        may_start_thread = identity.address != NO_NETWORK or message.in_use
         reply = msg.Attached(
             cluster_id=identity.cluster_id,
             node_id=identity.node_id,
@@ -262,8 +264,7 @@ class AttachedProcesses(CopyFeed[_Process]):
             settings=None if self._node_process is None else self._node_process.settings,
             alone=node.is_founder_alone,
             security=self._security,
-            # Without a network, opening the dict starts no thread, because the program may still fork.
-            wants_codec=self._codec_relay is not None and (identity.address != NO_NETWORK or message.in_use),
+            wants_codec=self._codec_relay is not None and may_start_thread,
             wants_discover=self._discover_relay is not None,
             level=LEVEL,
         )
@@ -283,7 +284,8 @@ class AttachedProcesses(CopyFeed[_Process]):
         """Return the answer to a process that may not attach, or None if it may."""
         node = self._node
         identity = node.store.member.identity
-        if not process.accepted and sum(each.accepted for each in self._processes.values()) >= MOST:
+        accepted_count = sum(each.accepted for each in self._processes.values())
+        if not process.accepted and accepted_count >= MOST:
             why = f"{MOST} processes have this dict open, and no more can share it. Close some of them"
             return msg.AttachRefused(f"{self._directory}: {why}", try_again=True)
         if message.version != msg.VERSION:
@@ -330,15 +332,11 @@ class AttachedProcesses(CopyFeed[_Process]):
             self._node.leases.submit_until_applied(cmd.CloseSession(process.session))
 
     def _handle_disconnects(self) -> None:
-        """End the leases of disconnected processes, and close their connections.
-
-        A node process does not close its last connection, but passes it to the main thread, which keeps it open until
-        the node process exits. The program at the other end waits until the connection is closed, because only then is
-        the directory unlocked. The main thread also takes over the connection of a `replidict serve` that wants to run
-        the node (`GiveWay`).
-        """
-        dead_fds = [fd for fd, process in self._processes.items() if process.connection.dead]
-        for process in [self._processes.pop(fd) for fd in dead_fds]:
+        """End the leases of disconnected processes, and release their connections."""
+        disconnected = {fd: process for fd, process in self._processes.items() if process.connection.dead}
+        for fd in disconnected:
+            del self._processes[fd]
+        for process in disconnected.values():
             self._end_feed(process)
             self._last_summary = None
             self._note_releases()
@@ -348,14 +346,24 @@ class AttachedProcesses(CopyFeed[_Process]):
                 if process.leases:
                     self._node.leases.end(sorted(process.leases))
                 self._close_session(process)
-            if process.next_owner is not None:
-                process.next_owner.add(process.connection.detach())
-            elif self._node_process is not None and (
-                not self._processes or isinstance(process.last_message, msg.GiveWay)
-            ):
-                self._node_process.take_over(process.last_message, process.connection.detach())
-            else:
-                process.connection.close()
+            self._release_connection(process)
+
+    def _release_connection(self, process: _Process) -> None:
+        """Close the connection of a process that has gone, or pass it on.
+
+        A node process does not close its last connection, but passes it to the main thread, which keeps it open until
+        the node process exits. The program at the other end waits until the connection is closed, because only then is
+        the directory unlocked. The main thread also takes over the connection of a `replidict serve` that wants to run
+        the node (`GiveWay`).
+        """
+        was_last = not self._processes
+        wants_node = isinstance(process.last_message, msg.GiveWay)
+        if process.next_owner is not None:
+            process.next_owner.add(process.connection.detach())
+        elif self._node_process is not None and (was_last or wants_node):
+            self._node_process.take_over(process.last_message, process.connection.detach())
+        else:
+            process.connection.close()
 
     def _send_log_lines(self) -> None:
         """Send the node process's log lines to the first attached process whose connection has room."""

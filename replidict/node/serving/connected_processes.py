@@ -113,8 +113,8 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
     def add(self, connection: IncomingConnection) -> None:
         """Serve a process that has authenticated."""
         token = self._node.machine.coordination.tokens.by_id.get(connection.token_id or "")
-        # Refuse the process if there are too many, or if its token has been revoked since the handshake.
-        if len(self._processes) >= CONNECTED_MAX + WAITING_MAX or (connection.token_id is not None and token is None):
+        was_revoked = connection.token_id is not None and token is None  # since the handshake
+        if was_revoked or len(self._processes) >= CONNECTED_MAX + WAITING_MAX:
             connection.close()
             return
         if not self._processes:
@@ -133,22 +133,25 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         disconnected, and feed the others."""
         self._bytes_from_tokens = 0
         self._check_tokens()
-        while self._dismissed and self._dismissed[0][0] <= self._node.engine.clock():
-            _, dismissed = self._dismissed.popleft()
-            dismissed.connection.close()
-            self._visit(dismissed)
+        if self._dismissed:
+            self._close_dismissed()
         for process in [process for process in self._due.values() if process.connection.dead]:
-            self._end_feed(process)
-            if self._processes.pop(id(process), None) is None:
-                continue
-            if process.accepted:
-                self._note_releases()
-                address = self._node.engine.address
-                connection = process.connection
-                logger.info("%s: a process on %s has disconnected: %s", address, connection.remote, connection.why)
+            self._forget(process)
         self._feed()
         if not self._processes:
             self._stop_stepping()
+
+    def _forget(self, process: _RemoteProcess) -> None:
+        """Forget a process that has disconnected, unless that was done in an earlier step."""
+        self._end_feed(process)
+        if id(process) not in self._processes:
+            return
+        del self._processes[id(process)]
+        if process.accepted:
+            self._note_releases()
+            address = self._node.engine.address
+            connection = process.connection
+            logger.info("%s: a process on %s has disconnected: %s", address, connection.remote, connection.why)
 
     def _on_message(self, process: _RemoteProcess, body: bytearray) -> None:
         """Decode a message, check it against the process's token if there is one, and handle it."""
@@ -222,7 +225,8 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             )
         if (why_diverged := self._why_diverged(message.applied, message.term_id)) is not None:
             return msg.AttachRefused(why_diverged)
-        if sum(each.accepted and not each.connection.dead for each in self._processes.values()) >= CONNECTED_MAX:
+        connected = [each for each in self._processes.values() if each.accepted and not each.connection.dead]
+        if len(connected) >= CONNECTED_MAX:
             why = f"it has {CONNECTED_MAX} connected processes, its maximum: close some of them, or add a member"
             return msg.AttachRefused(why, try_again=True)
         return None
@@ -267,7 +271,8 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             return
         self._checked_tokens_version = tokens.version
         for process in self._processes.values():
-            if (old_token := process.token) is None or process.is_dismissed:
+            old_token = process.token
+            if old_token is None or process.is_dismissed:
                 continue
             new_token = tokens.by_id.get(old_token.id)
             feed = process.feed
@@ -297,6 +302,16 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         process.commands.clear()
         self._send(process, msg.TokenEnded(str(why), encode_effects(outcomes), is_complete))
         self._dismissed.append((self._node.engine.clock() + FAREWELL, process))
+
+    def _close_dismissed(self) -> None:
+        """Close the connections of the dismissed processes whose time is up."""
+        while self._dismissed:
+            close_at, process = self._dismissed[0]
+            if self._node.engine.clock() < close_at:
+                return
+            self._dismissed.popleft()
+            process.connection.close()
+            self._visit(process)
 
     @override
     def _new_effects(self, process: _RemoteProcess) -> EffectFeed:

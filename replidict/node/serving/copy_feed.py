@@ -341,14 +341,16 @@ class CopyFeed(ABC, Generic[Served]):
         dropped. Each process also checks for space, but can't see what the others are writing. A node with peers never
         drops operations here."""
         forwarding = self._node.engine.forwarding
-        if forwarding.alone and not forwarding.has_room(len(command)):
-            batch = cmd.decode(command)
-            if isinstance(batch, cmd.Batch):
-                without_values = [each for each in batch.operations if not each.stored_values()]
-                if len(without_values) < len(batch.operations):
-                    self._last_summary = None  # report the free space to the processes before they apply this batch
-                    return cmd.encode(replace_in(batch, operations=without_values))
-        return command
+        if not forwarding.alone or forwarding.has_room(len(command)):
+            return command
+        batch = cmd.decode(command)
+        if not isinstance(batch, cmd.Batch):
+            return command
+        without_values = [each for each in batch.operations if not each.stored_values()]
+        if len(without_values) == len(batch.operations):
+            return command
+        self._last_summary = None  # report the free space to the processes before they apply this batch
+        return cmd.encode(replace_in(batch, operations=without_values))
 
     # -- messages to processes ----------------------------------------------------------------------------------------
 
@@ -487,6 +489,7 @@ class CopyFeed(ABC, Generic[Served]):
         fresh_as_of = min(engine.read_index.fresh_as_of, now)
         cluster_time = node.cluster_clock.now()
         status = self._reported_status()
+        has_round_trips = status.sharing == "attached" and bool(status.peers)
         return msg.NodeStatus(
             route=None if self._route is None else self._route_changes,
             status=status,
@@ -498,10 +501,10 @@ class CopyFeed(ABC, Generic[Served]):
             disk_full=disk_full,
             expired=expired,
             frees_room=engine.forwarding.frees_room,
-            loaded_at=None if node.lacks_data else node.loaded_at or 0,
+            loaded_at=None if node.lacks_data else (node.loaded_at or 0),
             out_of_memory=out_of_memory,
             largest_write=node.proposals.largest_write,
-            round_trips=node.round_trips() if status.sharing == "attached" and status.peers else {},
+            round_trips=node.round_trips() if has_round_trips else {},
             confirmed_at=node.confirmed_at,
             is_new=node.is_new,
         )

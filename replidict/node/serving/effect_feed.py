@@ -40,7 +40,7 @@ from replidict.fsm.size.total import size_of
 from replidict.fsm.state_machine import SETTINGS, StateMachine
 from replidict.fsm.values.equality import canonical_key
 from replidict.local_copy.locks import standing_in
-from replidict.local_copy.watch_history import Interest, Tap
+from replidict.local_copy.watch_history import ChangeIndex, Interest, Tap
 from replidict.messages import copy_messages as msg
 from replidict.messages import effects as fx
 from replidict.messages.queries import pack_text, unpack_text
@@ -64,6 +64,9 @@ LEASED_MAX = 100_000
 """If the dict has this many keys with a lease, a process that reconnects gets all its keys again."""
 
 Named = TypeVar("Named")
+
+_Batches = dict[int, tuple[Sequence[KeyChange], ChangeIndex | None]]
+"""Batches of changes from the watch history, by their number. A large one comes with an index of its keys."""
 
 
 class EffectFeeds:
@@ -116,15 +119,25 @@ class EffectFeeds:
             elif kind == "series" and data is None:  # the row of a stream or queue was deleted
                 self.destroyed += 1
             elif kind == "lock" and name.startswith(TRANSACT_LOCK):
-                other_locks = [each for each in self.transact_locks if each != name]
-                self._note_transact_locks([*other_locks, name] if data else other_locks)
+                self._on_transact_lock(name, exists=bool(data))
         for request in changes.requests:
             for feed in self.of_request.get(request, ()):
                 feed.on_request(request)
         for key in changes.retimed:  # the keys whose deadline has changed
-            feeds_by_prefix = (feeds for prefix, feeds in self.of_prefix.items() if fx.is_under(key, (prefix,)))
-            for feed in chain(self.of_pin.get(key, ()), *feeds_by_prefix):
+            for feed in self._feeds_that_copy(key):
                 feed.on_retimed(key)
+
+    def _on_transact_lock(self, name: str, exists: bool) -> None:
+        names = [each for each in self.transact_locks if each != name]
+        if exists:
+            names.append(name)
+        self._note_transact_locks(names)
+
+    def _feeds_that_copy(self, key: Hashable) -> Iterator[EffectFeed]:
+        yield from self.of_pin.get(key, ())
+        for prefix, feeds in self.of_prefix.items():
+            if fx.is_under(key, (prefix,)):
+                yield from feeds
 
     def on_snapshot_installed(self) -> None:
         """Send everything again, because the entries that led to this state are unknown."""
@@ -258,8 +271,10 @@ class EffectFeed(Feed):
         """End watches, pins and queries."""
         unpinned = set()
         for number in numbers:
-            if (tap := self._watches.pop(number, None) or self._taps.pop(number, None)) is not None:
-                tap.close()
+            if number in self._watches:
+                self._watches.pop(number).close()
+            elif number in self._taps:
+                self._taps.pop(number).close()
             if number in self._pins:
                 unpinned.add(self._pins.pop(number))
             self._changed_watches.pop(number, None)
@@ -454,9 +469,9 @@ class EffectFeed(Feed):
         """Return what an update says about keys, watches, leases and requests, and whether that replaces the copy."""
         self._has_changes = False
         streams, is_whole = self._keys_of_update()
-        keys = self._changed_keys
+        changed_items = map(self._machine.items.get, self._changed_keys)
         self._changed_keys = {}
-        streams.append(self._rows([item for key in keys if (item := self._machine.items.get(key)) is not None]))
+        streams.append(self._rows([item for item in changed_items if item is not None]))
         watches = self._changed_watches
         self._changed_watches = {}
         streams += self._events(watches)
@@ -482,29 +497,39 @@ class EffectFeed(Feed):
         """Return the streams of effects that bring the copied keys up to date, and whether they replace the whole
         copy."""
         batches = self._take_batches(self._taps.values())  # None if the history has dropped changes
-        if self._needs_all_keys or batches != [] or self._new_prefixes:
+        if batches is None or self._needs_all_keys:
+            return self._start_over()
+        if batches or self._new_prefixes:
             self._copy_changed_at = self._machine.revision
-        if self._needs_all_keys or batches is None:
-            # Start over: mark everything that the process follows as unsent. A process that has reconnected may get
-            # only what it has missed.
-            self._needs_all_keys = False
-            self._new_prefixes = [*self._prefixes]
-            self._changed_keys = dict.fromkeys(self._pins.values())
-            self._changed_leases |= self._leases
-            self._changed_requests |= dict.fromkeys(self._requests)
-            changes = self._missed_changes()
-        else:
-            changes = self._changes_of_copy(batches)
-        streams = [] if changes is None else [changes]
-
-        # Add all keys under the prefixes that the process has no copy of. Collecting them may take several steps.
+        streams = [self._changes_of_copy(batches)]
         if self._new_prefixes:
-            prefixes = outermost(self._new_prefixes)
-            self._new_prefixes = []
-            ranges = None if "" in prefixes else [*map(KeyRange, prefixes)]
-            gathering = gather(self._machine, ranges, self._gatherings)
-            streams += gathering.wait(), self._rows(gathering.take())
-        return streams, changes is None
+            streams += self._keys_of_new_prefixes()
+        return streams, False
+
+    def _start_over(self) -> tuple[list[Stream], bool]:
+        """Like `_keys_of_update`, but treat everything that the process follows as unsent. The copy is replaced, unless
+        the process has reconnected and can be sent only what it has missed."""
+        self._needs_all_keys = False
+        self._copy_changed_at = self._machine.revision
+        self._new_prefixes = [*self._prefixes]
+        self._changed_keys = dict.fromkeys(self._pins.values())
+        self._changed_leases |= self._leases
+        self._changed_requests |= dict.fromkeys(self._requests)
+        missed_changes = self._missed_changes()
+        if missed_changes is None:
+            return self._keys_of_new_prefixes(), True
+        return [missed_changes, *self._keys_of_new_prefixes()], False
+
+    def _keys_of_new_prefixes(self) -> list[Stream]:
+        """Return the streams with all keys under the prefixes that the process has no copy of. Collecting the keys may
+        take several steps, so the first stream only waits for that."""
+        if not self._new_prefixes:
+            return []
+        prefixes = outermost(self._new_prefixes)
+        self._new_prefixes = []
+        ranges = None if "" in prefixes else [*map(KeyRange, prefixes)]
+        gathering = gather(self._machine, ranges, self._gatherings)
+        return [gathering.wait(), self._rows(gathering.take())]
 
     def _missed_changes(self) -> Stream | None:
         """Return the changes that a reconnected process has missed, or None if it needs all its keys again.
@@ -569,51 +594,59 @@ class EffectFeed(Feed):
         for item in items:
             coordination = self._machine.coordination
             expiry = coordination.leases.expiring.get(item.position)
-            deadline = None if expiry is None else coordination.clock.keys.get(item.position)
-            lease = None if expiry is None else expiry.lease
-            lease_number = None if lease is None else self._lease_of_row(lease)
-            if lease is not None and lease not in self._leases:
-                yield self._lease_state(lease)
-            wall_ms = 0 if expiry is None else expiry.wall_ms
+            if expiry is None:
+                yield fx.Row(item.key, item.value, item.revision, item.position)
+                continue
+            deadline = coordination.clock.keys.get(item.position)
+            lease_number = None
+            if (lease := expiry.lease) is not None:
+                lease_number = self._lease_of_row(lease)
+                if lease not in self._leases:
+                    yield self._lease_state(lease)
+            wall_ms = expiry.wall_ms
             yield fx.Row(item.key, item.value, item.revision, item.position, deadline, lease_number, None, wall_ms)
 
     def _events(self, watches: dict[int, bool]) -> list[Stream]:
-        """Return a stream of events for each watch. `watches` maps a watch's number to whether the watch is new.
-
-        The streams run later, when the history may have moved on. So the batches are collected now, in one list.
-        """
+        """Return the streams with the news for these watches. `watches` maps a watch's number to whether it is new."""
         history = self._node.history
-        readings = []
-        for number in watches:
+        streams: list[Stream] = []
+        batches: _Batches = {}  # shared by the streams, and filled below
+        first_batch = history.end
+        for number, is_new in watches.items():
             tap = self._watches[number]
             after = tap.revision  # `take` advances it
-            batch_numbers = range(0) if tap.first is None else tap.take()  # None if changes were dropped
-            readings.append((number, tap, after, batch_numbers))
-        first_batch = min((numbers.start for *_, numbers in readings if numbers), default=history.end)
-        batches = [(history.batch(at), history.index_of(at)) for at in range(first_batch, history.end)]
-        oldest_revision = history.oldest
+            batch_numbers = range(0) if tap.first is None else tap.take()
+            if batch_numbers is None:  # the history has dropped changes that the watch needs
+                streams.append(iter([fx.Watching(number, history.oldest)]))
+                continue
+            if is_new:
+                streams.append(iter([fx.Watching(number, None)]))  # confirms the watch
+            if batch_numbers:
+                first_batch = min(first_batch, batch_numbers.start)
+                streams.append(self._events_of_watch(number, tap.interest, after, batch_numbers, batches))
+        # The streams run later, when the history may have dropped these batches.
+        for at in range(first_batch, history.end):
+            batches[at] = history.batch(at), history.index_of(at)
+        return streams
 
-        def events_of_watch(number: int, tap: Tap, after: int, batch_numbers: range | None) -> Stream:
-            """Yield one watch's events after the revision `after`, and None wherever the work may pause.
-            `batch_numbers` is None if the history has dropped changes that the watch needs."""
-            if batch_numbers is None:
-                yield fx.Watching(number, oldest_revision)  # tells the watch that it has missed changes
-                return
-            if watches[number]:
-                yield fx.Watching(number, None)  # confirms a new watch
-            new_batches = [batches[at - first_batch] for at in batch_numbers]
-            for _, key_index in new_batches:
-                while key_index is not None and key_index.sort_next_block():  # sorts one block per step
-                    yield None
-            candidates = (
-                batch if key_index is None else map(batch.__getitem__, key_index.offsets(tap.interest))
-                for batch, key_index in new_batches
-            )
-            for change in search_changes(candidates, self._readable(tap.interest.covers)):
-                if change is None or change.revision > after:
-                    yield _event(change, number)
-
-        return [events_of_watch(*each) for each in readings]
+    def _events_of_watch(
+        self, number: int, interest: Interest, after: int, batch_numbers: range, batches: _Batches
+    ) -> Stream:
+        """Yield one watch's events after the revision `after`, and None wherever the work may pause."""
+        new_batches = [batches[at] for at in batch_numbers]
+        for _, key_index in new_batches:
+            while key_index is not None and key_index.sort_next_block():  # sorts one block per step
+                yield None
+        # In a batch that has an index, only the changes to which the index points are searched.
+        candidates = (
+            batch if key_index is None else map(batch.__getitem__, key_index.offsets(interest))
+            for batch, key_index in new_batches
+        )
+        for change in search_changes(candidates, self._readable(interest.covers)):
+            if change is None:
+                yield None
+            elif change.revision > after:
+                yield _event(change, number)
 
     def _lease_states(self) -> list[fx.LeaseState]:
         leases = self._changed_leases
@@ -650,7 +683,7 @@ class EffectFeed(Feed):
         machine = self._machine
         feeds = self._feeds
         coordination = machine.coordination
-        locks = machine.coordination.locks
+        locks = coordination.locks
         settings = [*map(machine.system_rows.encoded.get, SETTINGS)]
         rows = None
         if settings != self._settings:
@@ -715,9 +748,7 @@ def _leased_keys(machine: StateMachine) -> list[Hashable] | None:
     return keys
 
 
-def _event(change: KeyChange | None, watch: int) -> fx.WatchEvent | None:
-    if change is None:
-        return None
+def _event(change: KeyChange, watch: int) -> fx.WatchEvent:
     return fx.WatchEvent(
         change.position, change.key, change.value, change.revision, change.previous, change.kind,
         change.previous_revision, watch,

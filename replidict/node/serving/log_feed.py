@@ -141,7 +141,7 @@ class LogFeed(Feed):
 
     def _begin_state(self) -> None:
         machine = self._node.machine
-        applied = self._node.machine.applied_index
+        applied = machine.applied_index
         sessions = [(number, each.sequence, each.used, list(each.replies)) for number, each in machine.sessions.items()]
         header = msg.StateHeader(applied, machine.revision, machine.next_position, sessions, {})
         items = map(itemgetter(1), machine.pairs())
@@ -177,19 +177,35 @@ class LogFeed(Feed):
         return rows
 
     def _send_header(self, header: msg.StateHeader, system_rows: Iterator[tuple[str, bytes]]) -> Iterator[bool]:
-        """Send the header with the system rows. There is a row for each ttl, so they are encoded a chunk at a time."""
-        encoded = bytearray()
-        row_count = 0
-        for chunk_number, rows in enumerate(in_parts(system_rows, lambda _: ROW_BYTES, CHUNK_BYTES)):
-            if chunk_number == 1:  # this will take long, so send a preliminary header that keeps the process waiting
+        """Send the header with the system rows. There is a row for each ttl, so they are encoded a chunk at a time.
+        Yields True between the chunks."""
+        chunks = in_parts(system_rows, lambda _: ROW_BYTES, CHUNK_BYTES)
+        encoded_rows = _EncodedMap()
+        encoded_rows.add(next(chunks, []))
+        for pauses, rows in enumerate(chunks):
+            if pauses == 0:
+                # Send the header without its rows for now, so that the process doesn't give up on a silent node.
                 self._connection.send(msg.encode(header))
-            if chunk_number:
-                self.state_bytes += CHUNK_BYTES
-                yield True
-            encoded += b"".join(map(msg.encode, chain.from_iterable(rows)))
-            row_count += len(rows)
-        encoded_map = msgspec.Raw(MAP_32 + row_count.to_bytes(4) + encoded)  # a MessagePack map of all rows
-        self._connection.send(msg.encode(msgspec.structs.replace(header, kept=encoded_map)))
+            self.state_bytes += CHUNK_BYTES
+            yield True
+            encoded_rows.add(rows)
+        complete_header = msgspec.structs.replace(header, kept=encoded_rows.raw())
+        self._connection.send(msg.encode(complete_header))
+
+
+class _EncodedMap:
+    """A MessagePack map that is encoded in several steps."""
+
+    def __init__(self) -> None:
+        self._length = 0
+        self._body = bytearray()
+
+    def add(self, pairs: list[tuple[str, bytes]]) -> None:
+        self._body += b"".join(map(msg.encode, chain.from_iterable(pairs)))
+        self._length += len(pairs)
+
+    def raw(self) -> msgspec.Raw:
+        return msgspec.Raw(MAP_32 + self._length.to_bytes(4) + self._body)
 
 
 def too_old(release: Release) -> str:

@@ -179,23 +179,30 @@ class PendingQueries:
     def begin_scan(self) -> None:
         """Begin the oldest scan. A full listing is gathered over several steps. Any other scan is answered at once if
         the dict is small, and otherwise by a worker thread."""
-        machine = self._machine
         number = next(iter(self._scans))
         self._current_scan = number
         query = self._scans.pop(number)
         if isinstance(query, Pairs) and query.limit is None:
-            after = None if query.after is None else unpack_text(query.after)
-            prefixes = self._visible(None if query.prefix is None else unpack_text(query.prefix))
-            ranges = None if prefixes is None else [range_after(prefix, after, query.reverse) for prefix in prefixes]
-            gathering = gather(machine, ranges, self._gatherings)
-            rows = (row_of(machine, item, query.values) for item in gathering.take())
-            self.pages = chain(gathering.wait(), self._paged(fx.Answer(number, machine.revision), rows, 0))
-        elif len(machine.items) <= chunks.SEARCH_AT_ONCE:
+            self.pages = self._full_listing(number, query)
+        elif len(self._machine.items) <= chunks.SEARCH_AT_ONCE:
             self._on_scanned(self._answer(number, query))
         else:
             self._is_worker_busy = self._workers.put((id(self), number), partial(self._scan_in_worker, number, query))
             if not self._is_worker_busy:
                 self._on_scanned(fx.Answer(number, error=pack(ReplidictError(NO_THREAD))))
+
+    def _full_listing(self, number: int, query: Pairs) -> Stream:
+        """Begin to gather the keys of a listing without a limit. Returns a stream that waits for them, and then yields
+        the pages of the answer."""
+        machine = self._machine
+        after = None if query.after is None else unpack_text(query.after)
+        asked_prefix = None if query.prefix is None else unpack_text(query.prefix)
+        prefixes = self._visible(asked_prefix)
+        ranges = None if prefixes is None else [range_after(prefix, after, query.reverse) for prefix in prefixes]
+        gathering = gather(machine, ranges, self._gatherings)
+        rows = (row_of(machine, item, query.values) for item in gathering.take())
+        pages = self._paged(fx.Answer(number, machine.revision), rows, index=0)
+        return chain(gathering.wait(), pages)
 
     def _scan_in_worker(self, number: int, query: Query) -> None:
         """Answer a query in a worker thread."""

@@ -117,14 +117,19 @@ def _check_fields(struct: msgspec.Struct, options: Options) -> None:
     for field in struct.__struct_fields__:
         content = getattr(struct, field)
         if field == "entries":
-            entries = _decode_entries(content)
-            if len(entries) > 1 and len(content) > ENTRIES_BYTES:
-                raise ValueError(f"the entries of one request may have {ENTRIES_BYTES:,} bytes: send fewer at a time")
-            for entry in entries:
-                _check_fields(entry, options)
+            _check_entries(content, options)
         elif isinstance(content, bytes | str):
             option = "max_value_bytes" if field == "value" else "max_key_bytes"
-            if len(content) > (limit := getattr(options, option)):
+            limit = getattr(options, option)
+            if len(content) > limit:
                 raise EncodingError(f"a {field} of {len(content)} bytes is larger than Options({option}={limit})")
             if field == "value" and isinstance(content, bytes) and not is_value(content):
                 raise EncodingError("these bytes are not a value: they are neither MessagePack nor from a custom codec")
+
+
+def _check_entries(encoded: bytes, options: Options) -> None:
+    entries = _decode_entries(encoded)
+    if len(entries) > 1 and len(encoded) > ENTRIES_BYTES:
+        raise ValueError(f"the entries of one request may have {ENTRIES_BYTES:,} bytes: send fewer at a time")
+    for entry in entries:
+        _check_fields(entry, options)

@@ -43,7 +43,7 @@ from replidict.local_copy.calls import Prepared
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.key_ranges import keys_in_order
 from replidict.local_copy.leases import milliseconds
-from replidict.local_copy.reads import confirm
+from replidict.local_copy.reads import Read, confirm
 from replidict.local_copy.waiting import Waiter, acting_for, run
 from replidict.local_copy.watch_history import Cursor, Found, Interest, from_elsewhere
 from replidict.messages import client_messages as msg
@@ -101,44 +101,65 @@ def changes_for(
     returns True. The `warning` goes into the first answer.
     """
     history = node.history
+    interest = _interest_of(request, only)
+    after = history.newest if request.after is None else request.after
     wakeups = SimpleQueue[None]()
-    keys = None if request.key is None else frozenset((canonical_key(request.key),))
-    if keys is not None and request.prefix is not None:
-        raise ValueError("watch a key or a prefix, not both")
-    sent_revision = history.newest if request.after is None else request.after
-    after = sent_revision
-    cursor = Cursor(history, Interest(keys, request.prefix, only=only), lambda: wakeups.put(None), sent_revision)
-    lower_revision: list[int] = []  # gets the cluster's revision if that is lower than the client's
-
-    def on_client_ahead() -> None:
-        lower_revision.append(node.machine.revision)
-        wakeups.put(None)
-
-    confirming_read = None
-    if after > node.machine.revision:  # this node may just be lagging behind, so ask the leader
-        confirming_read = confirm(node.reads, lambda: after > node.machine.revision, on_client_ahead)
+    wake = partial(wakeups.put, None)
+    cursor = Cursor(history, interest, wake, after)
+    revision_check = _RevisionCheck(node, after, wake)
     try:
-        yield EventsAnswer(request.id, sent_revision, True, [], warning)
-        check_at = clock() + CHECK_INTERVAL
+        yield EventsAnswer(request.id, after, True, [], warning)
+        sent_revision = after
+        report_at = clock() + CHECK_INTERVAL
         while node.failure is None and is_listening():
-            if lower_revision:
-                raise from_elsewhere(after, lower_revision[0], history)
+            if revision_check.lower_revision is not None:
+                raise from_elsewhere(after, revision_check.lower_revision, history)
             if (batch := cursor.read()) is not None:
                 yield from _split_into_answers(request.id, batch, reencode)
                 cursor.passed(batch)
                 sent_revision = batch.revision
                 continue
             with suppress(Empty):
-                wakeups.get(timeout=max(check_at - clock(), 0.0))
-            if clock() >= check_at:
-                check_at = clock() + CHECK_INTERVAL
-                if cursor.read() is None and cursor.revision > sent_revision:
-                    sent_revision = cursor.revision
-                    yield EventsAnswer(request.id, sent_revision, True, [])
+                wakeups.get(timeout=max(report_at - clock(), 0.0))
+            if clock() < report_at:
+                continue
+            report_at = clock() + CHECK_INTERVAL
+            if cursor.read() is None and cursor.revision > sent_revision:  # only unwatched keys have changed
+                sent_revision = cursor.revision
+                yield EventsAnswer(request.id, sent_revision, True, [])
     finally:
         cursor.close()
-        if confirming_read is not None:
-            confirming_read.abandoned = True  # otherwise such reads would pile up while there is no leader
+        revision_check.abandon()
+
+
+def _interest_of(request: WatchRequest, only: Callable[[Hashable], bool] | None) -> Interest:
+    keys = None if request.key is None else frozenset((canonical_key(request.key),))
+    if keys is not None and request.prefix is not None:
+        raise ValueError("watch a key or a prefix, not both")
+    return Interest(keys, request.prefix, only=only)
+
+
+class _RevisionCheck:
+    """Finds out whether a client has a higher revision than the cluster, and so has it from somewhere else."""
+
+    def __init__(self, node: DictCopy, revision: int, wake: Callable[[], None]) -> None:
+        self.lower_revision: int | None = None
+        """The cluster's revision, if it has turned out to be lower than the client's. `wake` is then called."""
+        self._read: Read | None = None
+
+        def is_client_ahead() -> bool:
+            return revision > node.machine.revision
+
+        def on_client_ahead() -> None:
+            self.lower_revision = node.machine.revision
+            wake()
+
+        if is_client_ahead():  # this node may just be lagging behind, so ask the leader
+            self._read = confirm(node.reads, is_client_ahead, on_client_ahead)
+
+    def abandon(self) -> None:
+        if self._read is not None:
+            self._read.abandoned = True  # otherwise such reads would pile up while there is no leader
 
 
 def _split_into_answers(request_id: int, batch: Found, reencode: Reencode) -> Generator[EventsAnswer]:
@@ -282,14 +303,9 @@ class RequestHandler(RequestListener):
         self._directory = directory
         self._status = status
         self._options = node.engine.state.options
-        self._operations: Operations[Any, Any] = Operations(
-            node, Keyspace(node, self._options), ValueCodec(codec, self._options)
-        )
+        self._operations = self._new_operations(codec)
         self._trusted_values = _Values(decode, codec, self._operations)
-        values = ValueCodec(_Verbatim(), self._options)
-        self._token_values = _Values(
-            self._stored, values.codec, Operations(node, Keyspace(node, self._options), values)
-        )
+        self._token_values = _Values(self._stored, _Verbatim(), self._new_operations(_Verbatim()))
         self._conversion_lock = threading.Lock()
         self._pools = self._new_pools(POOLS)
         self._token_pools: dict[str, dict[msg.Pool, Workers]] = {}
@@ -339,6 +355,9 @@ class RequestHandler(RequestListener):
         token = self._node.machine.coordination.tokens.by_id.get(token_id)
         return None if token is None else token.access
 
+    def _new_operations(self, codec: Codec) -> Operations[Any, Any]:
+        return Operations(self._node, Keyspace(self._node, self._options), ValueCodec(codec, self._options))
+
     def _new_pools(self, sizes: dict[msg.Pool, int]) -> dict[msg.Pool, Workers]:
         return {name: Workers(f"replidict {self._node.engine.address} {name}", most) for name, most in sizes.items()}
 
@@ -364,7 +383,9 @@ class RequestHandler(RequestListener):
         if isinstance(request, msg.GetStatusRequest):
             status = self._node.status_for(self._clients.release_of(client), self._status())
             self._send_final(client, msg.StatusAnswer(request.id, status if token is None else without_digest(status)))
-        elif not self._submit(request, _Call(client, clock() + request.timeout, token, self._pools_of(token))):
+            return
+        call = _Call(client, clock() + request.timeout, token, self._pools_of(token))
+        if not self._submit(request, call):
             self._send_final(client, _failed(request, ReplidictError(NO_THREAD)))
 
     @override
@@ -483,13 +504,11 @@ class RequestHandler(RequestListener):
         value = values.decode(request.value)
         operations = values.operations
         if if_absent:
-            return msg.ConditionAnswer(
-                request.id, run(self._node, operations.add, key, value, modifiers, call.seconds_left)
-            )
+            held = run(self._node, operations.add, key, value, modifiers, call.seconds_left)
+            return msg.ConditionAnswer(request.id, held)
         if if_revision is not None:
-            return msg.ConditionAnswer(
-                request.id, run(self._node, operations.replace, key, value, if_revision, modifiers, call.seconds_left)
-            )
+            held = run(self._node, operations.replace, key, value, if_revision, modifiers, call.seconds_left)
+            return msg.ConditionAnswer(request.id, held)
         revision = run(self._node, Waiter.write, operations.put(key, value, modifiers), call.seconds_left)
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
 
@@ -517,9 +536,8 @@ class RequestHandler(RequestListener):
         return msg.ConditionAnswer(request.id, held)
 
     def _delete_prefix(self, request: msg.DeletePrefixRequest, call: _Call) -> Answer:
-        count = run(
-            self._node, Waiter.write, Prepared(cmd.DeletePrefix(request.prefix), len(request.prefix)), call.seconds_left
-        )
+        deletion = Prepared(cmd.DeletePrefix(request.prefix), len(request.prefix))
+        count = run(self._node, Waiter.write, deletion, call.seconds_left)
         return msg.CountAnswer(request.id, count)  # type: ignore[arg-type]
 
     def _limits(self, request: msg.GetLimitsRequest, call: _Call) -> Answer:
@@ -574,21 +592,25 @@ class RequestHandler(RequestListener):
         values = self._values(call)
         pairs = [(decode_key(entry.key), values.decode(entry.value or b"")) for entry in entries]
         encoded = encoded_pairs(pairs, values.codec, self._options)
-        operation: cmd.Operation = cmd.Update(encoded)
 
         # Create the queues of any imported jobs, unless they exist. `True` asks for a queue, not a stream.
         jobs = [importing(key, entry.job) for (key, _), entry in zip(pairs, entries, strict=True) if entry.job]
         for prefix in dict.fromkeys(job.prefix for job in jobs):
             run(self._node, ensure_stream_or_queue, prefix, True, call.seconds_left)
+        operation: cmd.Operation
         if jobs or any(entry.ttl is not None for entry in entries):
-            writes: list[cmd.Write] = []
-            for (key, value), entry in zip(encoded, entries, strict=True):
-                ttl_ms = None if entry.ttl is None else milliseconds(ttl_of(entry.ttl))
-                wall_ms = entry.wall_ms if self._node.keeps_wall_deadlines else 0
-                writes.append(Modifiers(ttl_ms, wall_ms=wall_ms).storing(key, value))
+            writes = [self._modifiers_of(entry).storing(*pair) for pair, entry in zip(encoded, entries, strict=True)]
             operation = cmd.Transact([], [*writes, *jobs])
+        else:
+            operation = cmd.Update(encoded)
         revision = run(self._node, Waiter.write, Prepared(operation, len(request.entries)), call.seconds_left)
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
+
+    def _modifiers_of(self, entry: msg.EncodedEntry) -> Modifiers:
+        """Return the modifiers that give an imported entry its deadline."""
+        ttl_ms = None if entry.ttl is None else milliseconds(ttl_of(entry.ttl))
+        wall_ms = entry.wall_ms if self._node.keeps_wall_deadlines else 0
+        return Modifiers(ttl_ms, wall_ms=wall_ms)
 
     def _list_keys(self, request: msg.Listing, call: _Call) -> Iterator[bytes]:
         """Return the encoded keys that a client has asked for."""
@@ -630,24 +652,26 @@ class RequestHandler(RequestListener):
 
         readable = call.readable_prefixes(request.prefix)
         prefixes = request.prefix if readable is None else readable
+        keys_examined = 0  # up to the last entry that was yielded
 
-        def entries() -> Iterator[tuple[int, msg.EncodedEntry]]:
-            """Yield each readable entry that has not expired, with the number of keys examined so far."""
-            for examined_so_far, (key, item) in enumerate(pairs, 1):
-                if prefixes != "" and not (type(key) is str and key.startswith(prefixes)):
+        def entries() -> Iterator[msg.EncodedEntry]:
+            nonlocal keys_examined
+            for count, (key, item) in enumerate(pairs, 1):
+                is_wanted = prefixes == "" or (type(key) is str and key.startswith(prefixes))
+                if not is_wanted:
                     continue
                 deadline = leases.deadline(item.position)
-                if deadline is None or deadline > now:
-                    ttl = None if deadline is None else (deadline - now) / 1000
-                    job_row = system_rows.get(f"job:{item.position}")
-                    job = None if job_row is None else details_of(decode_job(job_row), now)
-                    wall_ms = leases.wall_deadline(item.position)
-                    value = self._reencode(item.key, item.value)
-                    yield examined_so_far, msg.EncodedEntry(item.key, value, ttl, job, wall_ms)
+                if deadline is not None and deadline <= now:  # it has expired
+                    continue
+                ttl = None if deadline is None else (deadline - now) / 1000
+                job_row = system_rows.get(f"job:{item.position}")
+                job = None if job_row is None else details_of(decode_job(job_row), now)
+                wall_ms = leases.wall_deadline(item.position)
+                keys_examined = count
+                yield msg.EncodedEntry(item.key, self._reencode(item.key, item.value), ttl, job, wall_ms)
 
-        for part in in_parts(entries(), lambda each: size_of(each[1]), CHUNK_BYTES):
-            examined, _ = part[-1]
-            yield msg.EntriesAnswer(request.id, [entry for _, entry in part], examined / len(pairs))
+        for part in in_parts(entries(), size_of, CHUNK_BYTES):
+            yield msg.EntriesAnswer(request.id, part, keys_examined / len(pairs))
 
     # -- locks and queues ----------------------------------------------------------------------------------------------
 

@@ -62,6 +62,9 @@ BATCHES_MAX = 64
 ITEM_BYTES = 2048
 """How many bytes of the allowance a watch, pin or query uses, besides its key."""
 
+CHARACTER_BYTES = 4
+"""The most memory that one character of a str takes."""
+
 DECODED = 16
 """How many times larger a query may be in memory than in its message."""
 
@@ -221,19 +224,24 @@ class TokenFeed(EffectFeed):
 
     @override
     def _has_room(self) -> bool:
-        """Whether more may be queued. Nothing may while too many of the token's connections are full. Those that have
-        been full for too long are then closed."""
+        """Whether more may be queued. Nothing may while too many of the token's connections are full."""
         if self._connection.full or self._connection.dead:
             return False
         backlogs = self._allowance.backlogs
         if len(backlogs) >= BACKLOGS_MAX:
-            for connection, since in [*backlogs.items()]:
-                if connection.full and not connection.dead and self._node.engine.clock() >= since + STALLED:
-                    self._log_excess("a process doesn't read what it is sent, and holds up the token's other processes")
-                    connection.close()
-                if connection.dead or not connection.full:
-                    del backlogs[connection]
+            self._prune_backlogs()
         return len(backlogs) < BACKLOGS_MAX
+
+    def _prune_backlogs(self) -> None:
+        """Close the token's connections that have been full for too long, and forget those that are closed or have
+        drained."""
+        backlogs = self._allowance.backlogs
+        for connection, full_since in [*backlogs.items()]:
+            if connection.full and not connection.dead and self._node.engine.clock() >= full_since + STALLED:
+                self._log_excess("a process doesn't read what it is sent, and holds up the token's other processes")
+                connection.close()
+            if connection.dead or not connection.full:
+                del backlogs[connection]
 
     @override
     def _send(self, effects: list[fx.Effect]) -> None:
@@ -260,48 +268,66 @@ class TokenFeed(EffectFeed):
         if self._has_subscribed:
             self._count_ids(id_count)
         self.cancel(numbers)  # a number that is used again replaces its earlier watch or pin
-        keys = [*(key for _, key in subscription.pins), *(each.key or b"" for each in subscription.watches)]
+        self._check_watch_limits(subscription)
+
+        name_bytes = sum(CHARACTER_BYTES * len(name or "") for _, name in subscription.requests)
+        self._reserve("next", EFFECT_BYTES * id_count + name_bytes)  # for what the next update will hold
+        charges = self._charges_for_watches(subscription)
+        prefixes = [] if self._has_subscribed else self._choose_prefixes(subscription.prefixes)
+        if subscription.resume is not None:
+            resumed_prefixes = with_keep_alive(subscription.resume.prefixes)
+            self._reserve("next", sum(EFFECT_BYTES + len(prefix) for prefix in resumed_prefixes))
+        # All watches and pins must fit into the allowance, but only the permitted ones stay charged.
+        self._reserve("subscribing", sum(charges.values()))
+        self._refund("subscribing")
+
+        permitted = self._readable_part(subscription, prefixes)
+        self._has_subscribed = True
+        super().subscribe(permitted)
+        for number in subscribed_numbers(permitted):
+            self._charge(number, charges[number])
+
+    def _check_watch_limits(self, subscription: msg.Subscribe) -> None:
+        """Raise `WireError` if the subscription has too many long keys, or gives the process too many watches."""
+        keys = [key for _, key in subscription.pins] + [watch.key or b"" for watch in subscription.watches]
         if count_keys(keys) > QUERY_KEYS_MAX:
             raise self._log_excess(
                 "a process watches too many long keys that are not str. Watch fewer of them, or use str keys"
             )
-        if len(self._watches) + len(self._pins) + len(numbers) + len(subscription.prefixes) > WATCHES_MAX:
+        if len(self._watches) + len(self._pins) + len(keys) + len(subscription.prefixes) > WATCHES_MAX:
             raise self._log_excess(
                 f"a process has more than {WATCHES_MAX:,} watches, registrations and prefixes to copy"
             )
 
-        # Reserve the memory. "next" is for what the next update will hold. A character takes up to 4 bytes.
-        self._reserve("next", EFFECT_BYTES * id_count + sum(4 * len(name or "") for _, name in subscription.requests))
-        sizes = {number: len(key) for number, key in subscription.pins}
-        sizes |= {each.number: len(each.key or b"") + len(each.prefix or b"") for each in subscription.watches}
-        if max(chain(sizes.values(), map(len, subscription.prefixes)), default=0) > self._options.max_key_bytes:
+    def _charges_for_watches(self, subscription: msg.Subscribe) -> dict[int, int]:
+        """Return how many bytes of the allowance each pin and watch needs, by its number. Raises `ValueError` if any
+        key or prefix of the subscription is too long."""
+        lengths = {number: len(key) for number, key in subscription.pins}
+        for watch in subscription.watches:
+            lengths[watch.number] = len(watch.key or b"") + len(watch.prefix or b"")
+        longest = max([*lengths.values(), *map(len, subscription.prefixes)], default=0)
+        if longest > self._options.max_key_bytes:
             raise ValueError(f"a key or prefix is too long: this node allows {self._options.max_key_bytes:,} bytes")
-        prefixes: tuple[str, ...] = ()
-        if not self._has_subscribed:  # only the first subscription chooses the prefixes
-            self._requested_prefixes = (*map(unpack_text, subscription.prefixes),)
-            prefixes = self._access.visible(*self._requested_prefixes)
-            self._reserve(
-                "prefixes", sum(ITEM_BYTES + 4 * len(prefix) for prefix in {*self._requested_prefixes, *prefixes})
-            )
-        if subscription.resume is not None:
-            self._reserve(
-                "next", sum(EFFECT_BYTES + len(prefix) for prefix in with_keep_alive(subscription.resume.prefixes))
-            )
-        charges = {number: ITEM_BYTES + 4 * size for number, size in sizes.items()}
-        self._reserve("subscribing", sum(charges.values()))  # only checks that all of them would fit
-        self._refund("subscribing")
+        return {number: ITEM_BYTES + CHARACTER_BYTES * length for number, length in lengths.items()}
 
-        # Subscribe to the keys that the token may read, and charge only for those.
+    def _choose_prefixes(self, requested: list[bytes]) -> list[bytes]:
+        """Record and charge for the prefixes of the first subscription. Later ones can't add any. Returns the prefixes
+        of what the token may read under them."""
+        self._requested_prefixes = tuple(map(unpack_text, requested))
+        visible = self._access.visible(*self._requested_prefixes)
+        stored = {*self._requested_prefixes, *visible}
+        self._reserve("prefixes", sum(ITEM_BYTES + CHARACTER_BYTES * len(prefix) for prefix in stored))
+        return [*map(pack_text, visible)]
+
+    def _readable_part(self, subscription: msg.Subscribe, prefixes: list[bytes]) -> msg.Subscribe:
+        """Return the subscription with these prefixes, and without the keys that the token may not read."""
+
         def may_read(key: bytes) -> bool:
             return self._access.allows(key_touch(key, writes=False))
 
         pins = [(number, key) for number, key in with_keep_alive(subscription.pins) if may_read(key)]
         watches = [each for each in with_keep_alive(subscription.watches) if each.key is None or may_read(each.key)]
-        self._has_subscribed = True
-        permitted = replace(subscription, prefixes=[*map(pack_text, prefixes)], pins=pins, watches=watches)
-        super().subscribe(permitted)
-        for number in subscribed_numbers(permitted):
-            self._charge(number, charges[number])
+        return replace(subscription, prefixes=prefixes, pins=pins, watches=watches)
 
     @override
     def ask(self, message: msg.AskQuery) -> None:
@@ -331,26 +357,30 @@ class TokenFeed(EffectFeed):
             raise self._log_excess(
                 f"a process sends more than {BATCHES_MAX} batches of writes without waiting for the answers"
             )
-        command_id: tuple[int, int] | bytes
         if isinstance(command, cmd.OpenSession):
-            if len(command.nonce) != NONCE_BYTES or self._is_awaited_by_other(command.nonce):
-                raise WireError("protocol", "it has tried to open a session with an invalid nonce")
-            command_id = command.nonce
-            command = cmd.OpenTokenSession(command.nonce, self._token.id)
-        else:
-            running_totals = accumulate(map(work_of, with_keep_alive(command.operations)))
-            if any(total > BATCH_WORK for total in running_totals) or not 0 <= command.sequence < 2**62:
-                raise WireError("protocol", "it has sent an invalid batch: too large, or with a bad sequence number")
-            if not self._owns_session(command):
-                return None
-            command_id = command.session, command.sequence
-            if command_id not in self._awaited_commands:  # a resent batch adds no ids
-                leases, requests = cmd.opened_by(command.operations)
-                self._count_ids(len(leases) + len(requests))
-            operations = [*map(self._checked, with_keep_alive(command.operations))]
-            batch_class = cmd.TimedBatch if any(each.needs_time() for each in operations) else cmd.Batch
-            command = batch_class(*command_id, command.acknowledged, operations)
-        self._reserve(command_id, ITEM_BYTES + len(encoded))
+            return self._accept_new_session(command.nonce, len(encoded))
+        running_totals = accumulate(map(work_of, with_keep_alive(command.operations)))
+        is_too_large = any(total > BATCH_WORK for total in running_totals)  # stops adding at the limit
+        if is_too_large or not 0 <= command.sequence < 2**62:
+            raise WireError("protocol", "it has sent an invalid batch: too large, or with a bad sequence number")
+        if not self._owns_session(command):
+            return None
+        batch_id = command.session, command.sequence
+        if batch_id not in self._awaited_commands:  # a resent batch adds no ids
+            leases, requests = cmd.opened_by(command.operations)
+            self._count_ids(len(leases) + len(requests))
+        operations = [*map(self._checked, with_keep_alive(command.operations))]
+        batch_class = cmd.TimedBatch if any(each.needs_time() for each in operations) else cmd.Batch
+        batch = batch_class(command.session, command.sequence, command.acknowledged, operations)
+        self._reserve(batch_id, ITEM_BYTES + len(encoded))
+        return super().accept(batch, cmd.encode(batch))
+
+    def _accept_new_session(self, nonce: bytes, size: int) -> bytes | None:
+        """Like `accept`, for an `OpenSession`. It is replaced by a command that ties the session to the token."""
+        if len(nonce) != NONCE_BYTES or self._is_awaited_by_other(nonce):
+            raise WireError("protocol", "it has tried to open a session with an invalid nonce")
+        command = cmd.OpenTokenSession(nonce, self._token.id)
+        self._reserve(nonce, ITEM_BYTES + size)
         return super().accept(command, cmd.encode(command))
 
     def _is_awaited_by_other(self, nonce: bytes) -> bool:
@@ -429,7 +459,9 @@ class TokenFeed(EffectFeed):
         if lease not in self._aliases and lease not in self._leases and not self._owns(lease):
             return fx.LeaseState(lease, None)
         state = super()._lease_state(lease)
-        number = self._aliases.pop(lease, lease) if state.deadline is None else self._aliases.get(lease, lease)
+        number = self._aliases.get(lease, lease)
+        if state.deadline is None:  # the lease has ended
+            self._aliases.pop(lease, None)
         return fx.LeaseState(number, state.deadline)
 
     @override
