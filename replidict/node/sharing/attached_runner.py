@@ -29,6 +29,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
+from typing import Literal
 
 from typing_extensions import override
 
@@ -72,6 +73,9 @@ LEAVE_WITHIN = 3.0
 
 EXHAUSTED = {*OUT_OF_DESCRIPTORS, errno.EAGAIN}
 """The `errno` values for resource exhaustion, which may be temporary."""
+
+_Outcome = Literal["accepted", "not connected", "asked to leave"] | ValueError | ReplidictError
+"""How an attempt to attach has ended. An error is a refusal that may be temporary."""
 
 
 class AttachedAdmin(RemoteAdmin):
@@ -124,6 +128,7 @@ class AttachedRunner(RemoteRunner):
         self._codec = codec
         self._source = source
         self._log_throttle = LogThrottle(str(self.path))
+        self._has_asked_to_leave = False
         link = partial(LocalLink, options=options, seek=self._seek, learn=self._adopt_settings)
         super().__init__(str(self.path), codec, options, timeout, link, prefixes)
         self.cluster = AttachedAdmin(self.copy, timeout)
@@ -154,47 +159,55 @@ class AttachedRunner(RemoteRunner):
         return self.copy.link
 
     def _connect(self) -> None:
-        """Connect to the node process, starting it if necessary, and retry until it accepts this program.
-
-        Each round sends a hello and reads the reply. It starts over if the `replidict` command's node had to be
-        replaced, or if the node was asked to leave because its peers differ. A refusal is raised only at the deadline.
-        """
+        """Connect to the node process, starting it if necessary, and retry until it accepts this program. A refusal
+        that may be temporary is raised only at the deadline."""
         deadline = clock() + self._timeout
         hello = msg.encode(self._link.first_hello(in_use=False))
-        has_asked_to_leave = False
-        own_start: NodeStart | None = None  # this program's first attempt to start the node process
+        first_start: NodeStart | None = None  # this program's first attempt to start the node process
         while True:
             give_up_if_cancelled()
-            refusal: ValueError | ReplidictError | None = None
-            own_start = own_start or self._starting
-            awaits_own_start = own_start is not None and own_start is self._starting
+            if first_start is None:
+                first_start = self._starting
+            awaits_first_start = first_start is not None and first_start is self._starting
             sock = self._connect_or_start(PAUSE)
-            if awaits_own_start:  # the timeout begins when the node process that this program has started is up
+            if awaits_first_start:  # the timeout begins when that node process is up
                 deadline = clock() + max(self._timeout, GRACE)
-            if sock is not None:
-                with ignoring(OSError), interruptible(sock):  # raised if the node process is stopping, or hangs
-                    body = unix.ask(sock, hello, max(deadline - clock(), GRACE))
-                    reply = msg.decode_from_node(body) if body else None
-                    if reply is not None and not self._replace_provisional(sock, reply):
-                        if not has_asked_to_leave and self._has_other_peers(reply):  # ask only once
-                            has_asked_to_leave = True
-                            with sock:
-                                exchange(sock, msg.Leave())
-                            continue
-                        self._first_connection = sock
-                        refusal = self._check_reply(reply)
-                        if refusal is None:
-                            return  # accepted, so the socket stays open
-                        self._first_connection = None
-                sock.close()
+            outcome = "not connected" if sock is None else self._attach(sock, hello, deadline)
+            if outcome == "accepted":
+                return
+            if outcome == "asked to leave":
+                continue
             if self._starting is None and clock() >= deadline:  # never give up while the node process is starting
-                if refusal is not None:
-                    raise refusal
-                if own_start:
-                    raise self.copy.copy_timeout(self._timeout)
-                raise self._attach_timeout()
-            if sock is not None:
-                time.sleep(PAUSE if refusal is None else RECONNECT_DELAY)
+                raise self._connect_error(outcome, has_started_node=first_start is not None)
+            if sock is not None:  # otherwise `_connect_or_start` has waited
+                time.sleep(RECONNECT_DELAY if isinstance(outcome, Exception) else PAUSE)
+
+    def _attach(self, sock: socket.socket, hello: bytes, deadline: float) -> _Outcome:
+        """Send the hello, and act on the reply. The socket stays open only if this program is accepted."""
+        outcome: _Outcome = "not connected"
+        with ignoring(OSError), interruptible(sock):  # raised if the node process is stopping, or hangs
+            body = unix.ask(sock, hello, max(deadline - clock(), GRACE))
+            if body:
+                outcome = self._on_first_reply(sock, msg.decode_from_node(body))
+        if outcome != "accepted":
+            sock.close()
+        return outcome
+
+    def _on_first_reply(self, sock: socket.socket, reply: msg.FromNode) -> _Outcome:
+        """Take the connection into use, unless the node must be replaced, or the reply is a refusal."""
+        if self._replace_provisional(sock, reply):
+            return "not connected"
+        if not self._has_asked_to_leave and self._has_other_peers(reply):
+            self._has_asked_to_leave = True
+            with sock:
+                exchange(sock, msg.Leave())
+            return "asked to leave"
+        self._first_connection = sock
+        refusal = self._check_reply(reply)
+        if refusal is None:
+            return "accepted"
+        self._first_connection = None
+        return refusal
 
     def _replace_provisional(self, sock: socket.socket, reply: msg.FromNode) -> bool:
         """If the `replidict` command has started the node, replace it by one with this program's settings. Returns
@@ -220,9 +233,11 @@ class AttachedRunner(RemoteRunner):
             return False
         return (ours.founders, ours.join) != (theirs.founders, theirs.join)
 
-    def _attach_timeout(self) -> ReplidictError:
+    def _connect_error(self, last_outcome: _Outcome, has_started_node: bool) -> Exception:
         """Return the error for a program that could not attach in time."""
-        if self.path.is_dir():
+        if isinstance(last_outcome, Exception):
+            return last_outcome
+        if not has_started_node and self.path.is_dir():
             try:
                 Directory(self.path).close()  # only tests whether the directory is locked
             except InUseError:
@@ -367,8 +382,27 @@ class AttachedRunner(RemoteRunner):
 
         If the node process could not open the node, raises the error that it reported.
         """
+        sock = self._try_to_connect()
+        starting = self._starting
+        if sock is not None:
+            if starting is not None:  # our node process is now listening, or another one won the race
+                self._starting = None
+                starting.close()
+            return sock
+        if starting is not None:
+            self._await_start(starting, seconds)
+            return None
+        has_started = self._start_node()
+        if not has_started:
+            time.sleep(seconds)
+        elif self._starting is None:  # this program runs the node, which is already listening
+            return self._connect_or_start()
+        return None
+
+    def _try_to_connect(self) -> socket.socket | None:
+        """Return a connection to the node process, or None if none is listening."""
         try:
-            sock = unix.call(self.path)
+            return unix.call(self.path)
         except PermissionError as error:
             user = "a user" if sys.platform == "win32" else f"user {user_id()} now,"
             otherwise = f". If none of them is running, you can remove {loopback.NAME}" if loopback.IS_USED else ""
@@ -377,26 +411,16 @@ class AttachedRunner(RemoteRunner):
                 f"whose processes share it{otherwise}"
             ) from error
         except OSError:
-            sock = None
-        starting = self._starting
-        if sock is not None:
-            if starting is not None:  # our node process is now listening, or another one won the race
-                self._starting = None
-                starting.close()
-        elif starting is None:
-            if not self._start_node():
-                time.sleep(seconds)
-            elif self._starting is None:  # this program runs the node, which is already listening
-                return self._connect_or_start()
-        else:
-            # The node process is starting. Keep track of it only if it has neither finished nor failed after the wait.
-            self._starting = None
-            try:
-                if not starting.is_over(seconds):
-                    self._starting = starting
-            except AttachOnlyError:
-                self._settings = None  # without settings, this program only attaches
-        return sock
+            return None
+
+    def _await_start(self, starting: NodeStart, seconds: float) -> None:
+        """Wait up to `seconds` for the node process that is starting. Forget it if it has finished or failed."""
+        self._starting = None
+        try:
+            if not starting.is_over(seconds):
+                self._starting = starting
+        except AttachOnlyError:
+            self._settings = None  # without settings, this program only attaches
 
     def _start_node(self, lock: Sequence[int] = ()) -> bool:
         """Try to start the node process, and return whether it was started. It is not started if the directory is
@@ -411,17 +435,7 @@ class AttachedRunner(RemoteRunner):
             return False
         reap(self._node_pid)
         try:
-            directory = Directory(self.path, lock)
-            directory.lock.set_provisional(self._settings.provisional)
-            if (command := node_command()) is not None:
-                self._starting = NodeStart(command, directory, self._settings, self._source)
-            else:
-                # No process can be started, as in a frozen application, so run the node inside this program.
-                new_node = NodeInProgram(directory, self._settings, self._codec, self._source)
-                failed_node = self._node_in_program
-                self._node_in_program = new_node
-                if failed_node is not None:
-                    failed_node.close()
+            self._launch(Directory(self.path, lock), self._settings)
         except InUseError:
             return False
         except AttachOnlyError:  # the node has an address that this program was not given, so it may only attach
@@ -429,11 +443,24 @@ class AttachedRunner(RemoteRunner):
             return False
         except (OSError, StorageError) as error:
             # A `StorageError` is final. A lack of resources may pass, so it becomes a plain `ReplidictError`.
-            cause = error.__cause__
-            if isinstance(error, StorageError) and not (isinstance(cause, OSError) and cause.errno in EXHAUSTED):
+            lacks_resources = isinstance(error.__cause__, OSError) and error.__cause__.errno in EXHAUSTED
+            if isinstance(error, StorageError) and not lacks_resources:
                 raise
             raise ReplidictError(f"{self.path}: can't start the process that runs the node: {error}") from error
         return True
+
+    def _launch(self, directory: Directory, settings: msg.NodeSettings) -> None:
+        """Start the node process in a locked directory. If this program can't start a process, as in a frozen
+        application, run the node inside this program."""
+        directory.lock.set_provisional(settings.provisional)
+        if (command := node_command()) is not None:
+            self._starting = NodeStart(command, directory, settings, self._source)
+            return
+        new_node = NodeInProgram(directory, settings, self._codec, self._source)
+        failed_node = self._node_in_program
+        self._node_in_program = new_node
+        if failed_node is not None:
+            failed_node.close()
 
     def _seek(self) -> socket.socket | None:
         """Return a connection to the node, or None. The copy's thread calls this, so it must not block for long."""

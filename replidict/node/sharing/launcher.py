@@ -7,7 +7,7 @@ import socket
 import sys
 import time
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -83,61 +83,57 @@ class NodeStart:
         self._lookup: CallInThread[bytes] | None = None
         self._channel = open_closed_in_child(_Channel)
         try:
-            if sys.platform == "win32":
-                raise NotImplementedError
-
-            # Start the process, with its end of the socket pair as all three of its standard streams.
-            environment = {
-                name: text for name, text in os.environ.items() if not name.startswith("PYTHON") or name in _PASSED_ON
-            }
-            # Use a descriptor above 2, because 0 to 2 (the standard streams) are replaced in the new process. If this
-            # program is a daemon that has closed its standard streams, the socket may have one of those numbers.
-            child_fd = fcntl.fcntl(self._channel.theirs, fcntl.F_DUPFD_CLOEXEC, 3)
-            try:
-                self._forker_pid = os.posix_spawn(
-                    command[0],
-                    [*command, str(self._path)],
-                    environment | {"PYINSTALLER_SUPPRESS_SPLASH_SCREEN": "1"},
-                    file_actions=[(os.POSIX_SPAWN_DUP2, child_fd, stream_fd) for stream_fd in range(3)],
-                    setsigmask=[],
-                )
-            finally:
-                os.close(child_fd)
-            self._channel.theirs.close()
-
-            # Send it the lock's descriptors, the folders to import from (preceded by their length), and the settings.
-            package = Path(__file__).parents[2]
-            folders = [package, package.parent, *(each for each in sys.path if os.path.isabs(each))]
-            import_path = os.fsencode("\0".join(map(str, folders)))
-            # These errors mean that the new process has died. `is_over` will report the reason.
-            with suppress(BrokenPipeError, ConnectionResetError):
-                # Not `socket.send_fds`, which ignores its flags.
-                lock_descriptors = socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", directory.lock.descriptors)
-                self._channel.ours.sendmsg([len(import_path).to_bytes(4, "big")], [lock_descriptors], NO_SIGPIPE)
-                self._channel.ours.sendall(import_path + frame(msg.encode(settings)), NO_SIGPIPE)
+            self._spawn(command)
+            self._send_setup(directory.lock.descriptors, settings)
         except BaseException:
             self._channel.close()
             raise
         finally:
             directory.lock.handed_over()
 
+    def _spawn(self, command: list[str]) -> None:
+        """Start the process, with its end of the socket pair as all three of its standard streams."""
+        if sys.platform == "win32":
+            raise NotImplementedError
+        environment = {
+            name: text for name, text in os.environ.items() if not name.startswith("PYTHON") or name in _PASSED_ON
+        }
+        environment["PYINSTALLER_SUPPRESS_SPLASH_SCREEN"] = "1"
+        # Use a descriptor above 2, because 0 to 2 (the standard streams) are replaced in the new process. If this
+        # program is a daemon that has closed its standard streams, the socket may have one of those numbers.
+        child_fd = fcntl.fcntl(self._channel.theirs, fcntl.F_DUPFD_CLOEXEC, 3)
+        try:
+            as_streams = [(os.POSIX_SPAWN_DUP2, child_fd, stream_fd) for stream_fd in range(3)]
+            arguments = [*command, str(self._path)]
+            self._forker_pid = os.posix_spawn(
+                command[0], arguments, environment, file_actions=as_streams, setsigmask=[]
+            )
+        finally:
+            os.close(child_fd)
+        self._channel.theirs.close()
+
+    def _send_setup(self, lock: Sequence[int], settings: msg.NodeSettings) -> None:
+        """Send the lock's descriptors, the folders to import from (preceded by their length), and the settings."""
+        if sys.platform == "win32":
+            raise NotImplementedError
+        package = Path(__file__).parents[2]
+        folders = [package, package.parent, *filter(os.path.isabs, sys.path)]
+        import_path = os.fsencode("\0".join(map(str, folders)))
+        # These errors mean that the new process has died. `is_over` will report the reason.
+        with suppress(BrokenPipeError, ConnectionResetError):
+            # Not `socket.send_fds`, which ignores its flags.
+            lock_descriptors = socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", lock)
+            self._channel.ours.sendmsg([len(import_path).to_bytes(4, "big")], [lock_descriptors], NO_SIGPIPE)
+            self._channel.ours.sendall(import_path + frame(msg.encode(settings)), NO_SIGPIPE)
+
     def is_over(self, seconds: float = 0.0) -> bool:
         """Wait up to `seconds` for the process to open the node or die. Returns False if neither has happened yet.
 
         If the process could not open the node, raises the error that it reported.
         """
-        self._channel.ours.settimeout(seconds)
-        while True:
-            self._answer_discover()
-            try:
-                if not (data := self._channel.ours.recv(65536)):
-                    break
-                self._output += data
-            except ConnectionResetError:
-                pass  # the process exited before it had read all its input; its output can still be received
-            except (BlockingIOError, TimeoutError):
-                reraise_signal()
-                return False
+        has_all_output = self._read_output(seconds)
+        if not has_all_output:
+            return False
         self.close()
         printed_output, mark, reply = self._output.partition(ANSWER_MARK)
         if mark:
@@ -149,6 +145,21 @@ class NodeStart:
             why = printed_output.decode(errors="replace").strip()
             raise ReplidictError(f"{self._path}: the process that was to run the node has failed: {why}")
         return True
+
+    def _read_output(self, seconds: float) -> bool:
+        """Collect what the process sends. Returns True at its end, or False after `seconds` of silence."""
+        self._channel.ours.settimeout(seconds)
+        while True:
+            self._answer_discover()
+            try:
+                if not (data := self._channel.ours.recv(65536)):
+                    return True
+                self._output += data
+            except ConnectionResetError:
+                pass  # the process exited before it had read all its input; its output can still be received
+            except (BlockingIOError, TimeoutError):
+                reraise_signal()
+                return False
 
     def _answer_discover(self) -> None:
         """Run `discover=` for a node that is repairing itself (see `StarterSource`), without waiting for the result."""
@@ -188,14 +199,20 @@ def node_command() -> list[str] | None:
         return [sys.executable, option, "start"]
     if getattr(sys, "frozen", False) or "__compiled__" in globals():  # Nuitka sets only the latter
         return None
-    # `sys.executable` may be a server that embeds Python.
-    version = "python{}.{}".format(*sys.version_info)
-    for interpreter in (sys.executable, *(f"{prefix}/bin/{version}" for prefix in (sys.prefix, sys.base_exec_prefix))):
-        if os.path.basename(interpreter or "").startswith("python") and os.access(interpreter, os.X_OK):
-            # An older release may have been installed while this program runs. It has the script in another place.
-            is_rolled_back = _OLD_SCRIPT.exists() and not (_SCRIPT / "__main__.py").exists()
-            # -P and -S keep the script's folder and `site` out of the imports. The program sends its own path.
-            return [interpreter, "-PS", str(_OLD_SCRIPT if is_rolled_back else _SCRIPT)]
+    if (interpreter := _find_interpreter()) is None:
+        return None
+    # An older release may have been installed while this program runs. It has the script in another place.
+    is_rolled_back = _OLD_SCRIPT.exists() and not (_SCRIPT / "__main__.py").exists()
+    # -P and -S keep the script's folder and `site` out of the imports. The program sends its own path.
+    return [interpreter, "-PS", str(_OLD_SCRIPT if is_rolled_back else _SCRIPT)]
+
+
+def _find_interpreter() -> str | None:
+    """Return the path of this Python's interpreter. `sys.executable` may instead be a server that embeds Python."""
+    name = "python{}.{}".format(*sys.version_info)
+    for path in (sys.executable, f"{sys.prefix}/bin/{name}", f"{sys.base_exec_prefix}/bin/{name}"):
+        if os.path.basename(path or "").startswith("python") and os.access(path, os.X_OK):
+            return path
     return None
 
 

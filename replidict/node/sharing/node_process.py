@@ -83,16 +83,8 @@ def open_shared(
 def run(channel: socket.socket, lock: list[int]) -> None:
     """Open the node in the directory given on the command line, report the result, and run the node while it is
     needed."""
-    if sys.platform == "win32":
-        raise NotImplementedError
-    import resource
-
     path = Path(sys.argv[-1])
-    os.chdir("/")  # so that the program's working directory can be removed or unmounted
-    os.umask(0o077)
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(ValueError, OSError):  # raised on macOS, which reports "unlimited" but accepts less
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    _set_up_process()
 
     # Read the settings, which the starting program sends as one frame: a length of four bytes, then the body.
     size = int.from_bytes(channel.recv(4, socket.MSG_WAITALL), "big")
@@ -116,15 +108,31 @@ def run(channel: socket.socket, lock: list[int]) -> None:
         channel.sendall(ANSWER_MARK + msg.encode(answer))
         channel.shutdown(socket.SHUT_WR)  # closing is not enough: PyInstaller's bootloader has the socket open, too
 
-    # The channel is also this process's standard streams. Point those to the null device, because nobody reads them
-    # from now on.
+    _silence_streams(channel)
+    if runner is not None:
+        lifetime.run(runner)
+    os._exit(0)  # skip cleanup: programs that are closing their dict are waiting for this process to exit
+
+
+def _set_up_process() -> None:
+    """Replace the working directory, umask and limit on descriptors that this process has from the program."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    import resource
+
+    os.chdir("/")  # so that the program's working directory can be removed or unmounted
+    os.umask(0o077)
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(ValueError, OSError):  # raised on macOS, which reports "unlimited" but accepts less
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+
+
+def _silence_streams(channel: socket.socket) -> None:
+    """Point the standard streams to the null device. So far they are the channel, which nobody reads any more."""
     channel.detach()
     devnull = os.open(os.devnull, os.O_RDWR)
     for number in range(3):
         os.dup2(devnull, number)
-    if runner is not None:
-        lifetime.run(runner)
-    os._exit(0)  # skip cleanup: programs that are closing their dict are waiting for this process to exit
 
 
 class _Lifetime:
@@ -152,28 +160,41 @@ class _Lifetime:
             # that asks for the directory's lock (`GiveWay`).
             with suppress(Empty):
                 message, sock = self._process.gone.get(timeout=POLL_INTERVAL)
-                if isinstance(message, msg.GiveWay) and sys.platform != "win32":
-                    lock = [os.dup(each) for each in runner.directory.lock.descriptors]
-                    runner.directory.lock.handed_over()
-                    runner.close()
-                    socket.send_fds(sock, [b"!"], lock)  # descriptors can't be sent without at least one byte
+                if isinstance(message, msg.GiveWay):
+                    _give_way(runner, sock)
                     return
                 self._closing_programs.append(sock)
                 # If the program has died (`message` is None), wait a moment in case it is restarted.
                 idle_deadline = clock() + (GRACE if message is None else 0.0)
             users = runner.users()
-            # After a stop signal, wait only for programs in the same control group. Those in other groups start a
-            # new node process when this one exits.
-            if self._stop_by < inf:
-                if clock() >= self._stop_by or _control_group("self") not in map(_control_group, users):
+            if self._stop_by < inf:  # there was a stop signal
+                if self._may_stop(users):
                     break
             elif users:
-                # The node stays for other programs, so those that are closing need not wait for this process to exit.
-                while self._closing_programs:
-                    self._closing_programs.pop().close()
+                self._release_closing_programs()
             elif clock() >= idle_deadline:
                 break
         runner.close()
+
+    def _may_stop(self, users: list[int | None]) -> bool:
+        """Whether the wait after a stop signal is over. The process waits only for programs in its own control group.
+        Those in other groups start a new node process when this one exits."""
+        return clock() >= self._stop_by or _control_group("self") not in map(_control_group, users)
+
+    def _release_closing_programs(self) -> None:
+        """Let `close` return in the programs that wait for this process to exit, because it stays for others."""
+        while self._closing_programs:
+            self._closing_programs.pop().close()
+
+
+def _give_way(runner: NodeRunner, sock: socket.socket) -> None:
+    """Close the node without unlocking its directory, and send the lock to the process that has asked for it."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    lock = [os.dup(each) for each in runner.directory.lock.descriptors]
+    runner.directory.lock.handed_over()
+    runner.close()
+    socket.send_fds(sock, [b"!"], lock)  # descriptors can't be sent without at least one byte
 
 
 def _control_group(process: object) -> bytes:
