@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -45,6 +46,20 @@ REPORT_WITHIN = 2.0  # how long `members` waits for the leader's report on the m
 NO_LEADER = "no leader could be reached"
 
 Answered = TypeVar("Answered")
+
+
+@dataclass
+class _ChangeRequest:
+    """A change for which the leader is asked repeatedly, and what the attempts so far have shown."""
+
+    change: Change
+    deadline: float
+    named_change: Change | None = None
+    """The change as it was last sent, with the member's name in place of its address."""
+    maybe_made: bool = False
+    """Whether any attempt may have had an effect."""
+    last_answer: tuple[Verdict, str] | None = None
+    """The leader's last verdict and its reason, or None if the last attempt got no answer."""
 
 
 class ClusterAdmin:
@@ -120,91 +135,79 @@ class ClusterAdmin:
     def _ask_until_made(self, change: Change, seconds: float, is_made: Callable[[Verdict, bool], bool]) -> None:
         """Ask the leader for a change until `is_made` returns True. `is_made` gets the leader's latest verdict, and
         `maybe_made`: whether any request so far may have had an effect."""
-        deadline = clock() + seconds
-        maybe_made = False
+        request = _ChangeRequest(change, deadline=clock() + seconds)
         why = NO_LEADER
-        answer = None
-        named_change = None
-
-        def next_request() -> Change | None:
-            nonlocal named_change
-            if named_change is None or not maybe_made:  # after a change, the address might belong to another member
-                named_change = self._with_name(change)
-            return named_change
-
         self._check_running()
         while True:
-            answer = self._ask_leader(change, next_request, deadline, maybe_made, answer)
-            verdict, why = answer or ("lost", why)  # without an answer, the request counts as lost
-            maybe_made = maybe_made or verdict in ("lost", "done")
-            if is_made(verdict, maybe_made):
+            request.last_answer = self._ask_leader(request)
+            verdict, why = request.last_answer or ("lost", why)  # without an answer, the request counts as lost
+            if verdict in ("lost", "done"):
+                request.maybe_made = True
+            if is_made(verdict, request.maybe_made):
                 return
             if verdict in ("absent", "never"):
                 raise ReplidictError(self._explain(change, why))
             time.sleep(RETRY_PAUSE)
             # Check again, because leadership may have been transferred during the pause. Another request would make the
             # new leader transfer it once more.
-            if is_made(verdict, maybe_made):
+            if is_made(verdict, request.maybe_made):
                 return
-            if clock() >= deadline:
-                break
-        if maybe_made:
+            if clock() >= request.deadline:
+                raise self._timeout_error(request, seconds, why)
+
+    def _timeout_error(self, request: _ChangeRequest, seconds: float, why: str) -> ReplidictError:
+        if request.maybe_made:
             why = f"it was not confirmed within {rounded(seconds)} s, so it may or may not be made, now or later"
-            raise OutcomeUnknown(f"{self._explain(change, why)}: check the members, or ask again, which is safe")
+            text = self._explain(request.change, why)
+            return OutcomeUnknown(f"{text}: check the members, or ask again, which is safe")
         if self._node.waiting_for is not None:
             why += f". Check {self._node.needed}"
-        raise NotCommitted(self._explain(change, f"not made within {rounded(seconds)} s: {why}"))
+        return NotCommitted(self._explain(request.change, f"not made within {rounded(seconds)} s: {why}"))
 
     def _explain(self, change: Change, why: str) -> str:
         """Return the text of an error, with the members' addresses in place of their names."""
         # The answer to a node that asks to join is about an address, not a name.
         return f"{_describe(change)}: {why if _is_join(change) else self._node.engine.state.with_addresses(why)}"
 
-    def _ask_leader(
-        self,
-        change: Change,
-        next_request: Callable[[], Change | None],
-        deadline: float,
-        maybe_made: bool,
-        previous_answer: tuple[Verdict, str] | None,
-    ) -> tuple[Verdict, str] | None:
-        """Ask the leader once. Returns its verdict and the reason, or None if no answer arrives in time.
-
-        `next_request` returns the message to send, or None if there is no leader yet. `maybe_made` says whether an
-        earlier request may have had an effect. If no time is left to ask again, `previous_answer` is returned, because
-        it tells the user more than a timeout would.
-        """
-        engine = self._node.engine
+    def _ask_leader(self, request: _ChangeRequest) -> tuple[Verdict, str] | None:
+        """Ask the leader once. Returns its verdict and the reason, or None if no answer arrives in time."""
         has_asked = False
 
         def ask(answer: Callable[[tuple[Verdict, str]], None]) -> None:
             nonlocal has_asked
             has_asked = True
-            if (named_change := next_request()) is None:
-                answer(("later", NO_LEADER))
-            else:
-                engine.reconfiguration.ask(named_change, lambda verdict, why: answer((verdict, why)))
+            self._send(request, answer)
 
         try:
-            return self._ask_in_node_thread(ask, deadline)
-        except (ClosedError, StorageError) as error:
-            state = engine.state
-            removes_itself = isinstance(change, RemoveMember) and state.member_at(change.address) == state.address
-            if removes_itself and isinstance(error, RemovedError):
+            return self._ask_in_node_thread(ask, request.deadline)
+        except (ClosedError, StorageError) as error:  # this node has stopped
+            if isinstance(error, RemovedError) and self._removes_this_node(request.change):
                 return "done", ""
-            if not has_asked and not maybe_made:
+            if not has_asked and not request.maybe_made:
                 raise
-            raise outcome_unknown(
-                error,
-                self._explain(change, "this node stopped before it learned the outcome, so it may or may not be made")
-                + f": check the members on another node ({error})",
-            ) from error
-        except NotCommitted:  # the node was too busy to ask
-            if maybe_made:
+            why = "this node stopped before it learned the outcome, so it may or may not be made"
+            text = f"{self._explain(request.change, why)}: check the members on another node ({error})"
+            raise outcome_unknown(error, text) from error
+        except NotCommitted:  # the node was too busy to ask before the deadline
+            if request.maybe_made:
                 return None
-            if previous_answer is None:
+            if request.last_answer is None:
                 raise
-            return previous_answer
+            return request.last_answer  # it tells the user more than a timeout would
+
+    def _send(self, request: _ChangeRequest, answer: Callable[[tuple[Verdict, str]], None]) -> None:
+        """Send a request to the leader, whose verdict goes to `answer`. Only the node's thread may call this."""
+        # Once the change may have been made, the address might belong to another member. So keep the earlier name.
+        if request.named_change is None or not request.maybe_made:
+            request.named_change = self._with_name(request.change)
+        if request.named_change is None:
+            answer(("later", NO_LEADER))
+        else:
+            self._node.engine.reconfiguration.ask(request.named_change, lambda verdict, why: answer((verdict, why)))
+
+    def _removes_this_node(self, change: Change) -> bool:
+        state = self._node.engine.state
+        return isinstance(change, RemoveMember) and state.member_at(change.address) == state.address
 
     def admit(self, address: str, node_id: str, voter: bool, seconds: float, voter_count: int = 0) -> MemberSet:
         """Add a node that asks to join. Returns the members, including the new one."""
@@ -230,24 +233,24 @@ class ClusterAdmin:
         """Return the members, and the `MembersReply.delays` by address."""
         engine = self._node.engine
         timeout = REPORT_WITHIN * engine.state.options.election_timeout
-        reply: MembersReply | None = self._ask_in_node_thread(engine.reconfiguration.ask_progress, clock() + timeout)
-        progress, digests = ({}, {}) if reply is None else (reply.progress or {}, reply.digests)
+        answer: MembersReply | None = self._ask_in_node_thread(engine.reconfiguration.ask_progress, clock() + timeout)
+        reply = answer or MembersReply(term=0, request_id=0, progress=None)  # an empty one, if no leader has answered
+        progress = reply.progress or {}
         members = engine.state.members
         leader = engine.state.leader
         down_here = engine.links.down()
-        down_for_leader = {} if reply is None else reply.links_down
         releases = {peer.address: peer.release for peer in engine.peers.values()}
         releases[engine.state.address] = self._node.feature_level.release
         address_of = {name: name for name in members.all} | engine.state.shown()
-        changes = engine.state.changes()
+        last_changes = {change.address: change for change in engine.state.changes()}
         zones = engine.autopilot.zones()
 
         def describe(name: str) -> Member:
             """Combine what is known about the member with this name."""
             match_index, last_contact = progress.get(name, (None, None))
-            digest = digests.get(name)
+            digest = reply.digests.get(name)
             release = releases.get(name)
-            links_down = {*down_here.get(name, ()), *down_for_leader.get(name, ())}
+            links_down = {*down_here.get(name, ()), *reply.links_down.get(name, ())}
             return Member(
                 address_of[name],
                 name in members.voters,
@@ -259,14 +262,14 @@ class ClusterAdmin:
                 None if digest is None else digest.index,
                 tuple(sorted(address_of.get(peer, peer) for peer in links_down)),
                 standby=name in members.standbys,
-                last_change=next((each for each in reversed(changes) if each.address == address_of[name]), None),
+                last_change=last_changes.get(address_of[name]),
                 zone=zones.get(name),
-                round_trip=None if reply is None else reply.round_trips.get(name),
+                round_trip=reply.round_trips.get(name),
             )
 
         names = sorted(members.all, key=address_of.__getitem__)
-        delays = {} if reply is None else reply.delays
-        return tuple(map(describe, names)), {address_of[name]: delays[name] for name in names if name in delays}
+        delays = {address_of[name]: reply.delays[name] for name in names if name in reply.delays}
+        return tuple(map(describe, names)), delays
 
     def _ask_in_node_thread(
         self, ask: Callable[[Callable[[Answered], None]], None], deadline: float

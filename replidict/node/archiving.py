@@ -131,7 +131,8 @@ class Archiving(HelperThread):
         """Upload what is missing, unless another member will. Waits for at most `FINISH_WITHIN` seconds."""
         if not self.begun or self._stopping.is_set:
             return
-        if (finished := self._finished) is None or finished.is_set:  # else another thread is closing the node, too
+        finished = self._finished
+        if finished is None or finished.is_set:  # else another thread is closing the node, too
             finished = Latch()
             self._finished = finished
         self._wakeups.put(None)
@@ -186,12 +187,17 @@ class Archiving(HelperThread):
 
         may_upload = (state.is_leader or is_next_in_line) and node.loaded_at is not None and self._uploader.is_ready()
         if may_upload and is_healthy:
-            archived_index = self._archived_index if self._pending else state.last_applied
-            message = Archived(state.term, archived_index, self._uploader.gap, self._needs_log_after)
-            for peer in state.peers.values():
-                node.engine.outbox.send(peer, message)
+            self._announce_progress()
         rank = sum(name < state.address for name in state.members.all)
         return _NodeState(state.last_applied, may_upload, rank)
+
+    def _announce_progress(self) -> None:
+        engine = self._node.engine
+        # If nothing is pending, the entries that the archive lacks change nothing, so they count as archived.
+        archived_index = self._archived_index if self._pending else engine.state.last_applied
+        message = Archived(engine.state.term, archived_index, self._uploader.gap, self._needs_log_after)
+        for peer in engine.state.peers.values():
+            engine.outbox.send(peer, message)
 
     def _note_changes(self, now: float) -> None:
         """Record in `_pending` that the archive is behind, if the dict has changed since the last call, or if the
@@ -266,8 +272,10 @@ class Archiving(HelperThread):
         self._log_lag(node_state)
         if finished is not None and not finished.is_set:
             self._step_while_closing(node_state, has_failed, finished)
-        elif self._job is None and (job := self._next_job(node_state)) is not None:
-            self._begin_job(job)
+        elif self._job is None:
+            job = self._next_job(node_state)
+            if job is not None:
+                self._begin_job(job)
 
     def _step_while_closing(self, node_state: _NodeState, has_failed: bool, finished: Latch) -> None:
         """Upload the last changes and prune the archive. Sets `finished` when nothing more can be done."""
@@ -277,11 +285,17 @@ class Archiving(HelperThread):
         if has_failed or is_done or not node_state.may_upload:
             finished.set()
         elif self._job is None:
-            if not self._has_begun_last_job:
-                self._uploader.tidy_at = -inf  # prune now, even if that is not due
-            self._has_begun_last_job = True
-            upload = partial(self._upload, self._uploader, node_state.applied)
-            self._begin_job(upload if self._pending else self._uploader.tidy)
+            self._begin_last_job(node_state.applied)
+
+    def _begin_last_job(self, applied: int) -> None:
+        """Upload what is pending, and prune the archive."""
+        if not self._has_begun_last_job:
+            self._uploader.tidy_at = -inf  # prune now, even if that is not due
+        self._has_begun_last_job = True
+        if self._pending:
+            self._begin_job(partial(self._upload, self._uploader, applied))  # also prunes, if that is due
+        else:
+            self._begin_job(self._uploader.tidy)
 
     def _begin_job(self, job: Callable[[], None]) -> None:
         self._job = Call(job, partial(self._wakeups.put, None))
@@ -299,21 +313,25 @@ class Archiving(HelperThread):
 
     def _next_job(self, node_state: _NodeState) -> Callable[[], None] | None:
         """Return the job that is due, if any. Uploading comes first, then pruning, and then filling a gap in the
-        archived log from this node's local history. Returning an upload or a fill also schedules the next one."""
+        archived log from this node's local history. Returning an upload also schedules the next one."""
         now = clock()
         uploader = self._uploader
         if not node_state.may_upload:
             uploader.forget()  # another member changes the archive meanwhile
-        elif self._pending:
+            return self._next_fill(node_state, now)
+        if self._pending:
             if now >= self._upload_at:
                 self._upload_at = now + self._interval - self._tick
                 return partial(self._upload, uploader, node_state.applied)
             if self._problem is not None:  # the last job has failed, so do nothing else until the next upload
                 return None
-        if node_state.may_upload and now >= uploader.tidy_at:
+        if now >= uploader.tidy_at:
             return uploader.tidy
+        return self._next_fill(node_state, now)
 
-        # Any member may fill a gap, even one that may not upload. `_gap` is the index of the last missing entry.
+    def _next_fill(self, node_state: _NodeState, now: float) -> Callable[[], None] | None:
+        """Return the job that fills a gap in the archived log, if it is this node's turn, and schedule the next
+        attempt. Any member may fill a gap, even one that may not upload."""
         has_new_gap = self._gap_tried < self._gap <= node_state.applied
         if not has_new_gap:
             self._fill_at = inf
@@ -322,7 +340,7 @@ class Archiving(HelperThread):
         if now < self._fill_at:
             return None
         self._fill_at = now + max(self._interval, RETRY_AFTER)
-        return partial(self._fill, uploader, self._gap)
+        return partial(self._fill, self._uploader, self._gap)
 
     def _end_job(self, job: Call[None]) -> bool:
         """Log the outcome of a job that has ended. Returns whether it has succeeded."""

@@ -334,18 +334,21 @@ class Automatic:
         self._has_warned = False
         remove(self._folder / UNFINISHED)
         for file in self._list_files():
-            # After a power cut, a log that was not synced may lack entries. Other entries will get their indexes, so a
-            # snapshot that is ahead of the log must not be used as this node's.
             if file.index > store.log.last_index:
-                try:
-                    (directory / file.name).rename(directory / file.name.replace(".db", ".ahead.db"))
-                except OSError as error:
-                    logger.warning(
-                        "move the snapshot %s away: it has writes that the node has lost. Renaming it failed: %s",
-                        file.name,
-                        error,
-                    )
+                self._disown(file)
         self._files = self._list_files()
+
+    def _disown(self, file: SnapshotFile) -> None:
+        """Rename a snapshot that is ahead of the log, so that it is not used as this node's. After a power cut, a log
+        that was not synced may lack entries, and other entries will get their indexes."""
+        try:
+            (self._node_directory / file.name).rename(self._node_directory / file.name.replace(".db", ".ahead.db"))
+        except OSError as error:
+            logger.warning(
+                "move the snapshot %s away: it has writes that the node has lost. Renaming it failed: %s",
+                file.name,
+                error,
+            )
 
     @property
     def files(self) -> list[SnapshotFile]:
@@ -362,10 +365,12 @@ class Automatic:
         before the next snapshot has to be taken."""
         allowances = {}
         for file in self._files:
-            if EXTRA not in file.name and file.index != UNREADABLE:
-                with suppress(OSError):  # it has just been deleted
-                    if (size := (self._node_directory / file.name).stat().st_size) >= LARGE_BYTES:
-                        allowances[file.index] = size * HISTORY_SHARE
+            if EXTRA in file.name or file.index == UNREADABLE:
+                continue
+            with suppress(OSError):  # it has just been deleted
+                size = (self._node_directory / file.name).stat().st_size
+                if size >= LARGE_BYTES:
+                    allowances[file.index] = size * HISTORY_SHARE
         return allowances
 
     def begin(self) -> None:
@@ -459,13 +464,21 @@ class Automatic:
     def _take_or_put_off(self) -> None:
         """Take the regular snapshot that is due. For a large dict with few changes, save the history instead."""
         regular = [file for file in self._files if EXTRA not in file.name]
-        if regular and (most_bytes := self.stand_in_bytes().get(regular[-1].index)):
-            with suppress(OSError):  # a snapshot that can't be examined is replaced
-                age = self._age(regular[-1])
-                if 0 <= age < LONGEST and self._listener.save_history_instead(regular[-1].index, most_bytes):
-                    self._regular_allowed_at = self._clock() + EVERY
-                    return
-        self._take()
+        if regular and self._save_history_instead(regular[-1]):
+            self._regular_allowed_at = self._clock() + EVERY
+        else:
+            self._take()
+
+    def _save_history_instead(self, last_snapshot: SnapshotFile) -> bool:
+        """Bring the history up to date if it can stand in for the next snapshot. Returns whether it can."""
+        most_bytes = self.stand_in_bytes().get(last_snapshot.index)
+        if not most_bytes:  # the dict is small
+            return False
+        try:
+            is_recent = 0 <= self._age(last_snapshot) < LONGEST
+            return is_recent and self._listener.save_history_instead(last_snapshot.index, most_bytes)
+        except OSError:  # a snapshot that can't be examined is replaced
+            return False
 
     def _take(self, write: Callable[[Path, Path], Snapshot] | None = None, *, extra: bool = False) -> None:
         """Take a snapshot, and delete old ones. A failure is only logged. `write` replaces `Backups.write`."""

@@ -93,7 +93,8 @@ class ClockKeeper:
         self._tick_index = 0
         self._expiring_tick_index = 0
         for entry in engine.log.entries_from(engine.state.last_applied + 1, 1 << 62):
-            if cmd.is_tick(entry.command) and isinstance(tick := cmd.decode(entry.command), cmd.Tick):
+            tick = cmd.decode(entry.command) if cmd.is_tick(entry.command) else None
+            if isinstance(tick, cmd.Tick):
                 self._last_tick_ms = max(self._last_tick_ms, tick.milliseconds)
                 self._tick_index = entry.index
         self._sync(max(self.now(), self._last_tick_ms))
@@ -143,7 +144,9 @@ class ClockKeeper:
     def next_deadline(self) -> float:
         """Return the time at which `step` must be called next, on this node's clock."""
         engine = self._engine
-        if not engine.state.is_leader or engine.transfer.target is not None or (due := self._next_tick_ms()) is None:
+        if not engine.state.is_leader or engine.transfer.target is not None:
+            return inf
+        if (due := self._next_tick_ms()) is None:
             return inf
         cluster_ms, received_at = self._last_sync
         return received_at + (due - cluster_ms + 0.5) / 1000

@@ -73,21 +73,29 @@ class FeatureLevel:
         self._last_run = last_run
         self._waits_began: dict[int, float] = {}  # for each level, since when old programs have had time to reconnect
         self._max_levels = {"node": engine.state.options.max_feature_level or THIS.level}
-
-        # Programs of earlier releases may reconnect after a restart, so hold the higher levels back for a while. If the
-        # last run has saved when its wait began, continue that wait. A new or restored node has had no programs.
-        is_restored = not engine.peers and engine.log.last_index == engine.store.log.start.index
-        has_run_before = engine.log.last_index > 0 and not is_restored
-        if serves_programs and has_run_before and self._levels_ahead:
-            for level in self._levels_ahead:
-                began = last_run.wait_began(level)
-                self._waits_began[level] = engine.clock() if began is None or level > self._max_level else began
-            self._record_wait()
-
+        if serves_programs:
+            self._wait_after_restart()
         # The levels that each peer holds back, as it has last reported, even if the connection has ended.
         self._held_by_peers: dict[str, list[int]] = {}
         self._blockers: dict[int, str] = {}  # why each level can't be reached, as of the last step
         self._report_holds()
+
+    def _wait_after_restart(self) -> None:
+        """Hold the higher levels back for a while, because programs of earlier releases may reconnect. If the last run
+        has saved when its wait began, continue that wait."""
+        engine = self._engine
+        is_new = engine.log.last_index == 0
+        is_restored = not engine.peers and engine.log.last_index == engine.store.log.start.index
+        if is_new or is_restored:  # it has had no programs
+            return
+        if not self._levels_ahead:
+            return
+        for level in self._levels_ahead:
+            began = self._last_run.wait_began(level)
+            if began is None or level > self._max_level:
+                began = engine.clock()
+            self._waits_began[level] = began
+        self._record_wait()
 
     @property
     def current(self) -> int:
@@ -202,7 +210,8 @@ class FeatureLevel:
         """Hold the levels that the programs of an older or a removed member may not support, because those programs may
         move to this node."""
         peers = self._engine.peers
-        if older_levels := [_release_of(peer).level for peer in self._older_than(self.release.level) if peer.connected]:
+        older_levels = [_release_of(peer).level for peer in self._older_than(self.release.level) if peer.connected]
+        if older_levels:
             self._begin_wait(above=min(older_levels))
         self._held_by_peers |= {name: [*_holds_of(peer)] for name, peer in peers.items() if peer.report}
         for name in self._held_by_peers.keys() - peers.keys():
@@ -229,7 +238,8 @@ class FeatureLevel:
         """Return why this node holds the cluster below a level, or an empty str if it doesn't."""
         if self._max_level < level:
             return f"has max_feature_level={self._max_level}: to finish the upgrade, restart it without that option"
-        if programs := [(name, supported) for name, supported in self._all_old_programs() if supported < level]:
+        programs = [(name, supported) for name, supported in self._all_old_programs() if supported < level]
+        if programs:
             more = f" and {len(programs) - NAMED_MAX} more" if len(programs) > NAMED_MAX else ""
             names = ", ".join(name for name, _ in programs[:NAMED_MAX]) + more
             versions = " or ".join(sorted({version_with(supported) for _, supported in programs}))
@@ -256,10 +266,12 @@ class FeatureLevel:
         """Record what blocks each level. If the reason for the highest level has changed, log it."""
         engine = self._engine
         highest = self.release.level
-        blockers = {level: why for level in {*self._levels_ahead, highest} if (why := self._blocker(level))}
+        reasons = {level: self._blocker(level) for level in {*self._levels_ahead, highest}}
+        blockers = {level: why for level, why in reasons.items() if why}
         if blockers == self._blockers:
             return
-        if (blocker := blockers.get(highest)) and blocker != self._blockers.get(highest):
+        blocker = reasons[highest]
+        if blocker and blocker != self._blockers.get(highest):
             severity = logging.WARNING if self._all_old_programs() else logging.INFO
             logger.log(severity, "%s: feature level %d waits, because %s", engine.address, highest, blocker)
         self._blockers = blockers
@@ -273,29 +285,42 @@ class FeatureLevel:
                 engine.transport.addNode(peer.node)  # it may connect again once it is upgraded
 
     def _raise_if_ready(self) -> None:
-        """As the leader, propose the highest feature level that all members support and none holds back, if that is
-        higher than the current one."""
+        """As the leader, propose the highest possible level, if that is higher than the current one."""
         engine = self._engine
         if engine.transfer.target is not None:  # leadership is being transferred
             return
-        peers = engine.peers.values()
-        # Every member supports the level of `OLDEST`, the oldest release that can take part. A higher level needs an
-        # answer from each peer in this term.
+        level = self._highest_possible()
+        is_proposed = self._last_proposal >= (engine.state.term, level)
+        if level <= engine.machine.level or is_proposed:
+            return
+        self._last_proposal = (engine.state.term, level)
+        logger.info("%s: every member knows feature level %d: the cluster switches to it", engine.address, level)
+        # Connected programs recognize their cluster by a random identity. The entry that allows them carries it.
+        needs_identity = level >= CONNECT_LEVEL and not self._has_identity()
+        identity = self._new_origin() if needs_identity else ""
+        engine.propose(cmd.encode(cmd.RaiseLevel(level, identity)))
+
+    def _highest_possible(self) -> int:
+        """Return the highest level that all members are known to support, and that none holds back."""
+        # Every member supports the level of `OLDEST`, the oldest release that can take part.
         level = OLDEST.level - 1 if self._may_cut_off_programs() else OLDEST.level
+        if not self._have_all_answered():
+            return level
+        peer_levels = [_release_of(peer).level for peer in self._engine.peers.values()]
+        supported_by_all = min([self.release.level, *peer_levels])
+        while level < supported_by_all and not self._reasons_for_holds(level + 1):
+            level += 1
+        return level
+
+    def _have_all_answered(self) -> bool:
+        """Whether each peer has sent its report, and has answered this leader in this term. In a new cluster, the
+        reports are enough."""
+        engine = self._engine
+        peers = engine.peers.values()
+        if not all(peer.report for peer in peers):
+            return False
         is_new_cluster = engine.store.log.last_index <= 1  # the log has only this leader's first entry
-        answered_rounds = engine.replication.rounds.answered
-        all_have_answered = all(peer.report and (is_new_cluster or answered_rounds.get(peer, 0)) for peer in peers)
-        if all_have_answered:
-            supported_by_all = min([self.release.level, *(_release_of(peer).level for peer in peers)])
-            while level < supported_by_all and not self._reasons_for_holds(level + 1):
-                level += 1
-        if level > engine.machine.level and self._last_proposal < (engine.state.term, level):
-            self._last_proposal = (engine.state.term, level)
-            logger.info("%s: every member knows feature level %d: the cluster switches to it", engine.address, level)
-            # Connected programs recognize their cluster by a random identity. The entry that allows them carries it.
-            needs_identity = level >= CONNECT_LEVEL and not self._has_identity()
-            identity = self._new_origin() if needs_identity else ""
-            engine.propose(cmd.encode(cmd.RaiseLevel(level, identity)))
+        return is_new_cluster or all(engine.replication.rounds.answered.get(peer, 0) for peer in peers)
 
     def _has_identity(self) -> bool:
         """Whether the cluster has an identity, or gets one from an entry that is already in the log."""
@@ -323,18 +348,25 @@ class FeatureLevel:
 
     def refusal(self, needed: int) -> str | None:
         """Return why a write that needs this level is refused, or None if the level may rise soon."""
-        engine = self._engine
-        leader = engine.state.leading_peer
-        # A leader whose release ends at this level decides by its own rules when to raise it.
-        depends_on_leader = leader is not None and _release_of(leader).level == needed > engine.store.file.format.level
-        # `OLDEST` is the oldest release that can be a member. All members support its level, so that level is reached
-        # unless a member holds it back.
-        will_rise = needed <= OLDEST.level and not depends_on_leader and not self._reasons_for_holds(needed)
-        if will_rise or not engine.store.member.identity.cluster_id:
+        has_cluster = bool(self._engine.store.member.identity.cluster_id)
+        if self._will_reach(needed) or not has_cluster:
             return None  # the write only has to wait for a leader
         # Shortly after an election or a new connection, the leader may be about to raise the level.
-        may_rise = self._has_changed_within(LEVEL_WAIT_TIMEOUTS)
-        return None if may_rise and not self._blocker(needed) else self.why_not(needed)
+        if self._has_changed_within(LEVEL_WAIT_TIMEOUTS) and not self._blocker(needed):
+            return None
+        return self.why_not(needed)
+
+    def _will_reach(self, level: int) -> bool:
+        """Whether the cluster reaches this level as soon as it has a leader. All members support the level of `OLDEST`,
+        the oldest release that can be a member, so that level is reached unless a member holds it back."""
+        if level > OLDEST.level:
+            return False
+        leader = self._engine.state.leading_peer
+        is_leaders_highest = leader is not None and _release_of(leader).level == level
+        is_in_log = level <= self._engine.store.file.format.level
+        if is_leaders_highest and not is_in_log:
+            return False  # that leader decides by its own rules when to raise the level
+        return not self._reasons_for_holds(level)
 
     def why_not(self, needed: int) -> str:
         """Return the error message for a write that needs a higher level. Thread-safe."""

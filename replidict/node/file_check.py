@@ -125,14 +125,17 @@ class FileCheck:
         purpose."""
         # Snapshots may be moved away by hand, and segments are forgotten before they are pruned.
         is_lost = isinstance(error, FileNotFoundError) and isinstance(file, SegmentFile)
-        if (is_lost or _blames_disk(error)) and file in self._history.files() and not self._backups.files_lost:
-            self._damaged.add(file.name)
-            logger.warning(
-                "the history is damaged: %s. The dict is intact, but some earlier states can't be restored. Check the "
-                "disk",
-                f"{self._folder.path / file.name}: {error.strerror}" if isinstance(error, OSError) else error,
-            )
-            self._history.continue_after(file)
+        if not (is_lost or _blames_disk(error)):
+            return
+        if file not in self._history.files() or self._backups.files_lost:
+            return
+        self._damaged.add(file.name)
+        finding = f"{self._folder.path / file.name}: {error.strerror}" if isinstance(error, OSError) else error
+        logger.warning(
+            "the history is damaged: %s. The dict is intact, but some earlier states can't be restored. Check the disk",
+            finding,
+        )
+        self._history.continue_after(file)
 
 
 def _blames_disk(error: Exception) -> bool:

@@ -167,12 +167,13 @@ class LocalHistory(LogKeeper):
         """Return the next applied entries after `index`, a few MiB at most. Returns None if this node no longer has
         them. Raises `ReplidictError` if the node has stopped."""
         entries = self._node.call_and_wait(partial(self._from_log, index))
-        if entries is None:
-            for file, _ in self._segments.copy():
-                if file.first <= index + 1 <= file.last:
-                    with suppress(StorageError):  # it has just been deleted, or is damaged
-                        return read_segment(self._folder, file)[index + 1 - file.first :]
-        return entries
+        if entries is not None:
+            return entries
+        for file, _ in self._segments.copy():
+            if file.first <= index + 1 <= file.last:
+                with suppress(StorageError):  # it has just been deleted, or is damaged
+                    return read_segment(self._folder, file)[index + 1 - file.first :]
+        return None
 
     def keep_for_archive(self, index: int) -> None:
         """Have the Raft log keep the entries after `index`, as far as there is room, unless the history keeps them
@@ -389,7 +390,10 @@ def _entries_for_segment(next_entries: Callable[[int], list[Entry] | None], afte
     """Return the entries for one segment. The Raft log gives only a few at a time if they are not in memory."""
     entries: list[Entry] = []
     size = 0
-    while len(entries) < SEGMENT_ENTRIES and size < SEGMENT_BYTES and (more := next_entries(after + len(entries))):
+    while len(entries) < SEGMENT_ENTRIES and size < SEGMENT_BYTES:
+        more = next_entries(after + len(entries))
+        if not more:
+            break
         entries += more
         size += sum(map(len, map(attrgetter("command"), more)))
         if len(more) != ROWS_AT_ONCE:  # the log did not stop at its limit on rows

@@ -28,10 +28,10 @@ def why_no_leader(engine: Engine, check: FounderCheck | None, given_peers: Seque
     of `peers=` and the node's own, if it was opened with that."""
     state = engine.state
     peers = dict(state.peers)
-    has_majority = state.members.is_majority({state.address, *(name for name in peers if peers[name].connected)})
-    leader = peers.get(state.leader or "")
-    # Nothing is missing if this node is alone, leads a majority, or is connected to its leader.
-    if not peers or (state.is_leader and has_majority) or (leader is not None and leader.connected):
+    connected = {name for name, peer in peers.items() if peer.connected}
+    has_majority = state.members.is_majority({state.address, *connected})
+    leads_majority = state.is_leader and has_majority
+    if not peers or leads_majority or state.leader in connected:
         return None
     if has_lost_directory(engine):
         return _lost_directory(engine)
@@ -39,9 +39,6 @@ def why_no_leader(engine: Engine, check: FounderCheck | None, given_peers: Seque
         return f"an operator, because {two_histories(conflicting_peers[0])}"
     if check is not None and (objection := check.objection()) is not None:
         return objection
-    address_of = state.shown()
-    states = {address_of.get(name, name): _connection_state(peer, engine, check) for name, peer in peers.items()}
-    states[engine.address] = "this node"
     voters = len(state.members.voters)
     if not has_majority:
         awaited = f"a majority: {voters // 2 + 1} of the {voters} voters must have the dict open at the same time"
@@ -49,11 +46,19 @@ def why_no_leader(engine: Engine, check: FounderCheck | None, given_peers: Seque
         awaited = "the first answers of the other founders"
     else:
         awaited = "the voters to elect a leader"
-    members = ", ".join(f"{address} ({states[address]})" for address in sorted(states))
+    members = _describe_members(peers, engine, check)
     text = f"{awaited}. The directory {state.directory} has the members {members}{_note_on_peers(engine, given_peers)}"
     if not has_majority and engine.log.last_index:
         text += ". If the missing voters or their disks are gone for good, see `replidict recover --help`"
     return text
+
+
+def _describe_members(peers: dict[str, Peer], engine: Engine, check: FounderCheck | None) -> str:
+    """List the addresses of all members, each with the state of its connection."""
+    address_of = engine.state.shown()
+    states = {address_of.get(name, name): _connection_state(peer, engine, check) for name, peer in peers.items()}
+    states[engine.address] = "this node"
+    return ", ".join(f"{address} ({states[address]})" for address in sorted(states))
 
 
 def _connection_state(peer: Peer, engine: Engine, check: FounderCheck | None) -> str:

@@ -196,42 +196,51 @@ class Discovery(HelperThread):
         other_clusters = {address: answer for address, answer in answers.items() if isinstance(answer, _OtherCluster)}
         self._found_since = {each.id: self._found_since.get(each.id, clock()) for each in other_clusters.values()}
         # Only a cluster that will keep running (`stays`) is a conflict. The old cluster of a recovery stops by itself.
-        if conflicts := {address: each.id for address, each in other_clusters.items() if each.stays}:
-            self._log_throttle.log(
-                "clusters", clock(), two_clusters({self._address: own_id, **conflicts}), logging.ERROR
-            )
+        conflicts = {address: each.id for address, each in other_clusters.items() if each.stays}
+        if conflicts:
+            text = two_clusters({self._address: own_id, **conflicts})
+            self._log_throttle.log("clusters", clock(), text, logging.ERROR)
         if conflicts or self._node.other_cluster:
             self._node.call(partial(_note_other_cluster, self._node, conflicts, addresses))
 
     def _identify_cluster(self, client: Client) -> _OtherCluster | None:
-        """Find out which cluster the node behind `client` belongs to. Returns that cluster if it is not this node's,
+        """Find out which cluster the node behind `client` belongs to. Returns that cluster if it is an unrelated one,
         and otherwise None. Along the way, the two nodes exchange what they know."""
-        engine = self._node.engine
-        own_id = self._node.store.member.identity.cluster_id
-        if client.node_id == self._node.store.member.identity.node_id and client.node_address != self._address:
+        own = self._node.store.member.identity
+        if client.node_id == own.node_id and client.node_address != self._address:
             # The other node runs on a copy of this node's directory. Its peers would refuse it, but it may have none,
             # or they may be copies as well.
-            return _OtherCluster(f"{own_id} (on a copy of this node's directory)", self._will_both_keep_running(client))
-
-        # If `replidict recover` has created the other cluster from this one, its notices tell this node to stop.
-        other_cluster = None
+            copy_id = f"{own.cluster_id} (on a copy of this node's directory)"
+            return _OtherCluster(copy_id, self._will_both_keep_running(client))
+        if client.cluster_id == own.cluster_id:
+            self._meet_member(client)
+            return None
         if _is_other(client.cluster_id, self._node):
-            self._fetch_notices(client)
-            other_cluster = _OtherCluster(client.cluster_id, self._will_both_keep_running(client))
+            return self._meet_other_cluster(client)
+        return None
 
-        # One request serves two purposes. It tells another cluster of this one, if both will keep running (`stays`).
-        # And it gets the current members from a node of this cluster, because all those that this node knows may have
-        # moved or been replaced.
-        seeks_own_leader = client.cluster_id == own_id and engine.state.leader is None
-        if seeks_own_leader or (other_cluster is not None and other_cluster.stays):
-            answer = client.request(DiscoverRequest, cluster_id=own_id, address=self._address)
-            if answer.members is not None and answer.report.cluster_id == own_id:
-                self._node.call_and_wait(partial(engine.on_non_member, answer.members))
+    def _meet_member(self, client: Client) -> None:
+        """Record where a node of this cluster was found, in case it has moved. Without a leader, also ask it for the
+        current members, because all those that this node knows may have moved or been replaced."""
+        engine = self._node.engine
+        if engine.state.leader is None:
+            self._introduce_cluster(client)
+        self._node.call_and_wait(partial(engine.addresses.found, client.node_id, client.node_address))
 
-        # Record the address at which this member was found, in case it has moved.
-        if client.cluster_id == own_id:
-            self._node.call_and_wait(partial(engine.addresses.found, client.node_id, client.node_address))
-        return other_cluster
+    def _meet_other_cluster(self, client: Client) -> _OtherCluster:
+        """Check whether another cluster has superseded this one. If both will keep running, tell it of the conflict."""
+        self._fetch_notices(client)
+        stays = self._will_both_keep_running(client)
+        if stays:
+            self._introduce_cluster(client)
+        return _OtherCluster(client.cluster_id, stays)
+
+    def _introduce_cluster(self, client: Client) -> None:
+        """Tell the other node which cluster this is. If it is in the same one, learn the members from its answer."""
+        own_id = self._node.store.member.identity.cluster_id
+        answer = client.request(DiscoverRequest, cluster_id=own_id, address=self._address)
+        if answer.members is not None and answer.report.cluster_id == own_id:
+            self._node.call_and_wait(partial(self._node.engine.on_non_member, answer.members))
 
     def _fetch_notices(self, client: Client) -> None:
         """Ask a node of another cluster whether `replidict recover` has created that cluster from this one.
@@ -243,7 +252,8 @@ class Discovery(HelperThread):
         with suppress(ReplidictError):  # this node has stopped, or doesn't trust the founder
             while self._node.engine.state.leader is None:
                 notices = client.request(DiscoverRequest, address=self._address).notices
-                if (notice := next((each for each in notices if each.cluster_id == own_cluster_id), None)) is None:
+                notice = next((each for each in notices if each.cluster_id == own_cluster_id), None)
+                if notice is None:
                     return
                 take_notice(self._node, notice)
                 if self._stopping.wait(REQUEST_INTERVAL):

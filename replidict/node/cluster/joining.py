@@ -62,32 +62,31 @@ class Joiner:
 
     def _repeat(self, ask: Callable[[Client, float], Returned]) -> Returned:
         """Connect to `member` and call `ask`, until that succeeds, is refused, or times out."""
-        address = self.address
-        member = self.member
-        seconds = self.seconds
-        deadline = clock() + seconds
-        may_be_admitted = False
+        deadline = clock() + self.seconds
+        timeout_error: type[ReplidictError] = NotCommitted
         while True:
             give_up_if_cancelled()
-            seconds_left = max(deadline - clock(), 0.0)
-            elapsed = seconds - seconds_left
-            timeout = min(seconds_left, max(CALL_SECONDS, elapsed))
             try:
-                with Client(member, security=self.security, timeout=timeout) as client:
+                with self._connect(deadline) as client:
                     return ask(client, max(deadline - clock(), 0.0))
             except (UnreachableError, NotCommitted, OutcomeUnknown) as error:
-                may_be_admitted = may_be_admitted or isinstance(error, OutcomeUnknown)
-                failure: ReplidictError = error
+                if isinstance(error, OutcomeUnknown):  # the node may have been admitted
+                    timeout_error = OutcomeUnknown
+                if clock() + RETRY_PAUSE >= deadline:
+                    raise timeout_error(
+                        f"{self.address} could not join the cluster of {self.member} within {self.seconds:g} s: "
+                        f"{error}. Start it again, with the same directory: it continues from there"
+                    ) from error
             except ReplidictError as error:
-                error_class = SecurityError if isinstance(error, SecurityError) else ReplidictError
-                raise error_class(f"{address} can't join the cluster of {member}: {error}") from error
-            if clock() + RETRY_PAUSE >= deadline:
-                error_class = OutcomeUnknown if may_be_admitted else NotCommitted
-                raise error_class(
-                    f"{address} could not join the cluster of {member} within {seconds:g} s: {failure}. Start it "
-                    "again, with the same directory: it continues from there"
-                ) from failure
+                refusal = SecurityError if isinstance(error, SecurityError) else ReplidictError
+                raise refusal(f"{self.address} can't join the cluster of {self.member}: {error}") from error
             time.sleep(RETRY_PAUSE)
+
+    def _connect(self, deadline: float) -> Client:
+        """Connect to `member`. This may take as long as all earlier attempts together, and at least `CALL_SECONDS`."""
+        seconds_left = max(deadline - clock(), 0.0)
+        elapsed = self.seconds - seconds_left
+        return Client(self.member, security=self.security, timeout=min(seconds_left, max(CALL_SECONDS, elapsed)))
 
     def ask(self, client: Client, node_id: str, seconds: float) -> InitialState:
         """Ask once to be admitted. Raises the error that the member reports."""

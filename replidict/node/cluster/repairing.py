@@ -137,15 +137,21 @@ class _LeaderSearch:
 
     def ask(self, question: RepairQuestion) -> RepairVerdict | None:
         """Return a leader's verdict on this question or an earlier one, or None if no leader has answered yet."""
-        for address in [self._leader] if self._leader else self._candidates(question.address):
+        addresses = [self._leader] if self._leader else self._candidates(question.address)
+        for address in addresses:
             if address not in self._calls:
                 self._reasons.setdefault(address, "it has not answered")
                 self._calls[address] = CallInThread(partial(self._ask_one, address, question), f"{OWN_THREADS}repair")
         look_again_at = inf if self._leader else clock() + RETRY_PAUSE  # `discover=` may have found more by then
         self._wait(lambda: clock() >= look_again_at or any(call.done() for call in self._calls.values()))
+        return self._collect_verdicts()
+
+    def _collect_verdicts(self) -> RepairVerdict | None:
+        """Learn from the calls that have ended where the leader is. Returns its verdict, if it is among them."""
         leaders_verdict = None
         self._leader = None
-        for address in [address for address, call in self._calls.items() if call.done()]:
+        answered = [address for address, call in self._calls.items() if call.done()]
+        for address in answered:
             verdict = self._calls.pop(address).result()
             if verdict.why:
                 self._reasons[address] = printable(verdict.why, REASON_MAX)

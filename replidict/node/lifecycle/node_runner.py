@@ -249,16 +249,7 @@ class NodeRunner(ThreadRunner, ProgramListener):
             _claim_file(directory, cleanup)
             has_just_joined = _create_if_empty(directory, settings, join, cleanup)
             store = _connect_store(directory, options.durability, log_retain, cleanup)
-
-            # A founder that has neither voted nor stored entries may still take a corrected `peers=`, or join a cluster
-            # instead. Then check that the directory fits the address and `join=`.
-            if join is None:
-                take_correction(store, settings.address, settings.founders)
-            elif not has_just_joined:
-                has_just_joined = join_instead(store, settings.listen, join)
-            _check_owner(store, directory.path, settings, security)
-            if join is not None and not has_just_joined:
-                self._check_joined(store, join)
+            self._fit_to_settings(store, settings, security, join, has_just_joined)
 
             # Build the node, and apply the entries that are known to be committed.
             self.address = store.member.identity.address
@@ -279,6 +270,20 @@ class NodeRunner(ThreadRunner, ProgramListener):
                 self.node.note_limits()
             self.parts.recover()
             return cleanup.pop_all()
+
+    def _fit_to_settings(
+        self, store: Store, settings: NodeSettings, security: Security | None, join: Joiner | None, has_joined: bool
+    ) -> None:
+        """Check that the database fits the address and `join=`. Before that, a founder that has neither voted nor
+        stored entries may take a corrected `peers=`, or join a cluster instead. `has_joined` says whether the node has
+        just joined with `join`."""
+        if join is None:
+            take_correction(store, settings.address, settings.founders)
+        elif not has_joined:
+            has_joined = join_instead(store, settings.listen, join)
+        _check_owner(store, self.directory.path, settings, security)
+        if join is not None and not has_joined:
+            self._check_joined(store, join)
 
     def _environment(
         self, store: Store, settings: NodeSettings, security: Security | None, cleanup: ExitStack
@@ -369,7 +374,8 @@ class NodeRunner(ThreadRunner, ProgramListener):
         with suppress(ReplidictError):  # the node has stopped
             while node.read_only is None and node.stuck is None:
                 call = node.call(node.engine.autopilot.prepare_to_stop)
-                if call.wait(max(deadline - clock(), 0.0)) and call.result():  # the node is ready to stop
+                has_answered = call.wait(max(deadline - clock(), 0.0))
+                if has_answered and call.result():  # the node is ready to stop
                     return
                 if clock() >= deadline:
                     logger.warning("%s: could not hand over its vote within %g s", self.address, HAND_OVER_WITHIN)

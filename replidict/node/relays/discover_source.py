@@ -69,7 +69,7 @@ class Lookups:
 
         # Wait until any lookup has finished. Take the newest such one, and abandon the others.
         deadline = clock() + LOOKUP_TIMEOUT
-        while (call := next((each for each in reversed(self._calls) if each.done()), None)) is None:
+        while (call := self._newest_finished()) is None:
             check_stopped()
             if clock() >= deadline:
                 return [], f"its lookup has not returned within {LOOKUP_TIMEOUT:g} s"
@@ -77,6 +77,9 @@ class Lookups:
         self._calls = []
         call.join(STOP_POLL)
         return call.result()
+
+    def _newest_finished(self) -> CallInThread[Listed] | None:
+        return next((call for call in reversed(self._calls) if call.done()), None)
 
     def join(self) -> None:
         """Give the last lookup a moment to end."""

@@ -71,8 +71,10 @@ class RepairCoordinator:
         if question.cluster_id != state.store.member.identity.cluster_id:
             return RepairVerdict("elsewhere", "it is not a member of this node's cluster")
         if not state.is_leader:
-            leader = state.leader and state.address_of(state.leader)
-            return RepairVerdict("elsewhere", f"it follows {leader}" if leader else "it has no leader", leader)
+            if state.leader is None:
+                return RepairVerdict("elsewhere", "it has no leader")
+            leader = state.address_of(state.leader)
+            return RepairVerdict("elsewhere", f"it follows {leader}", leader)
         if state.log.term_at(state.last_applied) != state.term:
             return RepairVerdict("later", "it has only just been elected")
         old_name = self._name_of(question.old_id)
@@ -83,6 +85,7 @@ class RepairCoordinator:
             return self._admit(question)
         if (why := self._why_wait(question, old_name)) is not None:
             return RepairVerdict("later", why)
+        # The node moves its files once it has the approval. Then it is removed, and then its successor is added.
         if not question.has_moved_files:
             return RepairVerdict(
                 "approved", voter=self._may_vote(question.old_id), used_bytes=state.store.file.used_bytes()
