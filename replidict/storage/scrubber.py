@@ -32,7 +32,6 @@ import sqlite3
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
-from functools import cache
 from itertools import chain
 from math import inf
 from pathlib import Path
@@ -307,7 +306,7 @@ class Scrubber:
         items = self._machine.items
         self._stop_at = self._stop_at or applied.next_position  # keys that are added during the check are left out
         was_cleared = any(changes.cleared for changes in self._store.table.gathered)
-        removed_positions = cache(lambda: self._unwritten_rows(lambda changes: changes.removed))  # rarely needed
+        removed_positions: set[int] | None = None  # looked up only if it is needed
         rows, all_read = self._read_rows(key_rows(db, self._store.journal.overwrites, self._last_row or 0))
         for position, key, value, revision in rows:
             try:
@@ -315,7 +314,9 @@ class Scrubber:
             except EncodingError:
                 item = None  # no key in memory can match this row
             if item is None or item.position != position:  # the row's removal must still be in the buffer
-                is_consistent = was_cleared or position in removed_positions()
+                if removed_positions is None:
+                    removed_positions = self._unwritten_rows(lambda changes: changes.removed)
+                is_consistent = was_cleared or position in removed_positions
             elif item.revision > applied.revision:  # memory has a newer version
                 is_consistent = True
             else:
@@ -423,10 +424,10 @@ class Shrinker:
         """If a step is due, do a short piece of work, and schedule the next step. Rows that a mass deletion has left
         over are deleted first. Then surplus free pages are removed from the file."""
         now = self._clock()
-        store = self._store
-        has_new_leftover = not self._deleting and bool(store.table.leftover)
-        if now < self._due and not has_new_leftover:
+        # Wait until the step is due, unless there are leftover rows whose deletion has not begun yet.
+        if now < self._due and (self._deleting or not self._store.table.leftover):
             return
+        store = self._store
         is_idle = store.file.commits == self._commits
         if now >= self._check_at:
             self._check(now, is_idle)

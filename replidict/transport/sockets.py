@@ -272,10 +272,10 @@ def listening(address: str, listen: str | None = None) -> list[socket.socket]:
 
 
 def _listeners_at(targets: list[Target]) -> tuple[list[socket.socket], OSError | None]:
-    """Listen at those of the addresses that this machine has. Returns the sockets, and the last error if there was one.
+    """Listen at these addresses. Returns the sockets, and the last error if there was one.
 
-    A name may also resolve to others, such as ::1 if IPv6 is off. But after any other error, no socket is returned. For
-    example, if an address is in use, another node may be listening there.
+    An address that this machine doesn't have is skipped, such as ::1 if IPv6 is off: one that works is enough. After
+    any other error, no socket is returned. For example, if an address is in use, another node may be listening there.
     """
     sockets: list[socket.socket] = []
     last_error = None

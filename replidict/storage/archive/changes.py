@@ -87,16 +87,7 @@ class KeyHistory:
             self._replay = None
         replay = Replay(source, base, self._codec, progress)
         self._replay = replay
-        differences = self._differences(old_versions, old_revision, replay)
-        for version in sorted(differences, key=lambda each: each.revision):
-            self._report(version)
-        return replay
 
-    def _differences(
-        self, old_versions: dict[Hashable, tuple[bytes, int]], old_revision: int | None, replay: Replay
-    ) -> list[StoredVersion]:
-        """Return the changes that lead from an earlier state to that of `replay`. `old_versions` has the encoded key
-        and the revision of each wanted key in the earlier state, by canonical key. Its items are used up."""
         differences: list[StoredVersion] = []
         for key, item in replay.items.items():
             if not self._wanted(key):
@@ -109,7 +100,9 @@ class KeyHistory:
         # The keys that are left in `old_versions` are not in the snapshot.
         for encoded_key, _ in old_versions.values():
             differences.append(StoredVersion(encoded_key, replay.revision, None, "delete", None, old_revision))
-        return differences
+        for version in sorted(differences, key=lambda each: each.revision):
+            self._report(version)
+        return replay
 
     def _report_entry(self, replay: Replay) -> None:
         """Report the changes that the last entry has made. If a transaction writes a key twice, the last one counts."""

@@ -43,7 +43,7 @@ def _dated(files: Files, now: float) -> list[tuple[int, list[SnapshotFile]]]:
     pending_snapshots: list[SnapshotFile] = []
     latest_time = 0
     all_files: list[SegmentFile | SnapshotFile] = [*files.segments, *files.snapshots]
-    for file in sorted(all_files, key=_last_index):
+    for file in sorted(all_files, key=lambda each: each.index if isinstance(each, SnapshotFile) else each.last):
         if isinstance(file, SnapshotFile):
             pending_snapshots.append(file)
         if is_impossible(file.time, now) or file.time <= latest_time - SKEW:
@@ -52,7 +52,3 @@ def _dated(files: Files, now: float) -> list[tuple[int, list[SnapshotFile]]]:
         dated.append((latest_time, pending_snapshots))
         pending_snapshots = []
     return dated
-
-
-def _last_index(file: SegmentFile | SnapshotFile) -> int:
-    return file.index if isinstance(file, SnapshotFile) else file.last

@@ -71,17 +71,13 @@ def _open_place(place: ArchivePlace) -> Contents:
                 return _of_backup(path)
             if (path / JOINING).is_file() and not (path / FILE_NAME).exists():
                 raise _without_data(path)
-            if _has_files_of_node(path):
+            if (path / FILE_NAME).exists() or (path / HISTORY).is_dir() or automatic_snapshots(path):
                 return _NodeContents(path)
             if not path.exists():
                 raise StorageError(f"{path}: there is no such archive, directory of a node, or backup")
         return _of_latest_part(place)
     except OSError as error:
         raise StorageError(f"{place}: can't be read: {error}") from error
-
-
-def _has_files_of_node(path: Path) -> bool:
-    return (path / FILE_NAME).exists() or (path / HISTORY).is_dir() or bool(automatic_snapshots(path))
 
 
 def _without_data(path: Path) -> StorageError:
@@ -269,6 +265,7 @@ def _spans(segments: list[SegmentFile]) -> list[tuple[int, int]]:
 
 
 def _reach(spans: list[tuple[int, int]], index: int) -> int:
+    """Return the end of the span that continues after `index`, or `index` itself if there is none."""
     return next((last for first, last in spans if first <= index + 1 <= last), index)
 
 
