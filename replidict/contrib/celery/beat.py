@@ -274,7 +274,7 @@ class Scheduler(beat.Scheduler):
         key = self._key(entry)
         record, revision = d.versioned(key) or (None, None)
         if record is None:
-            return d.set_if(key, self._record(entry, entry.last_run_at, entry.total_run_count), revision=None)
+            return d.set_if(key, self._record(entry, entry.last_run_at, entry.total_run_count), revision=revision)
         now = entry.default_now()
         entry.total_run_count = record["total_run_count"]
         if record["schedule"] != self._calendar(entry):

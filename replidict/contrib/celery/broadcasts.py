@@ -75,7 +75,8 @@ class BroadcastListener:
                     message = whole
             if message is not None:
                 return message
-        self._drop_overdue()
+        if self._partial_messages:
+            self._drop_overdue()
         return None
 
     def _next_event(self) -> Event[str, Any] | None:
