@@ -85,9 +85,10 @@ class RemoteAdmin:
 
         If `while_node_is_alive` is set, wait as long as the node keeps sending its status.
         """
+        copy = self.copy
         deadline = clock() + seconds
-        if self.copy.failure is not None:
-            raise_copy(self.copy.failure)
+        if copy.failure is not None:
+            raise_copy(copy.failure)
         if in_node_thread():
             raise waits_for_itself(NotCommitted, "the request was not sent, and changed nothing")
         replies: list[msg.Reply | None] = []
@@ -97,7 +98,16 @@ class RemoteAdmin:
             replies.append(answer)
             answered.set()
 
-        self._send(make_request, on_reply, deadline, seconds)
+        def try_to_send() -> bool:
+            return copy.link.request(make_request, on_reply)  # False while there is no connection to a node
+
+        while not copy.call_and_wait(try_to_send):
+            if clock() >= deadline:
+                raise NotCommitted(
+                    f"no node could be reached within {rounded(seconds)} s, so the request was not sent, and changed "
+                    f"nothing: check {copy.link.needed}"
+                )
+            time.sleep(PAUSE)
         while not answered.wait(max(deadline - clock(), 0.0) + GRACE):
             keeps_waiting = while_node_is_alive and self._has_recent_status()
             if not keeps_waiting:
@@ -106,26 +116,6 @@ class RemoteAdmin:
         if reply is not None and reply.error:
             raise unpack(reply.error, reply.text)
         return reply
-
-    def _send(
-        self,
-        make_request: Callable[[int], msg.Request],
-        on_reply: Callable[[msg.Reply | None], None],
-        deadline: float,
-        seconds: float,
-    ) -> None:
-        """Send a request as soon as there is a node. `deadline` is when its timeout of `seconds` ends."""
-        copy = self.copy
-        while True:
-            is_sent = copy.call_and_wait(lambda: copy.link.request(make_request, on_reply))
-            if is_sent:
-                return
-            if clock() >= deadline:
-                raise NotCommitted(
-                    f"no node could be reached within {rounded(seconds)} s, so the request was not sent, and changed "
-                    f"nothing: check {copy.link.needed}"
-                )
-            time.sleep(PAUSE)
 
     def _has_recent_status(self) -> bool:
         last_status = self.copy.link.last_status

@@ -294,7 +294,12 @@ class TimedEntries:
     def store(self, values: Mapping[str, Any], ttl: float | None) -> dict[str, ReplidictError]:
         """Store entries. With a `ttl` of 0, remove them instead. Returns the error for each entry that `lacks_room`."""
         try:
-            self._put(values, ttl)
+            if ttl == 0:
+                self.delete_many(values)
+            elif ttl is not None and self._has_inline_deadlines():
+                self._dated.set_many(values, ttl)
+            else:
+                self.d.set_many(self._with_deadlines(values, ttl), ttl=ttl, timeout=self._timeout)
             return {}
         except ReplidictError as error:
             if not lacks_room(error):
@@ -305,14 +310,6 @@ class TimedEntries:
         pairs = [*values.items()]
         half = len(values) // 2
         return self.store(dict(pairs[:half]), ttl) | self.store(dict(pairs[half:]), ttl)
-
-    def _put(self, values: Mapping[str, Any], ttl: float | None) -> None:
-        if ttl == 0:
-            self.delete_many(values)
-        elif ttl is not None and self._has_inline_deadlines():
-            self._dated.set_many(values, ttl)
-        else:
-            self.d.set_many(self._with_deadlines(values, ttl), ttl=ttl, timeout=self._timeout)
 
     async def aput(self, values: Mapping[str, Any], ttl: float | None) -> None:
         """Like `store`, but raise all errors."""

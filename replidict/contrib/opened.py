@@ -187,7 +187,7 @@ def completed(
     timeout = seconds_of(arguments.pop("timeout"), "timeout")
     is_embedded = not arguments.get("share", True)
     if prefixes is None or is_embedded:  # an embedded node has all keys
-        prefixes = ("",)
+        prefixes = ("",)  # the empty prefix stands for all keys
     _needed.setdefault(key, set()).update(prefixes)
     return Source(place, arguments, prefixes, key, timeout)
 
@@ -302,7 +302,7 @@ def _close_replaced(timer: threading.Timer) -> None:
 
 
 def _is_in_use(d: ReplicatedDict[str, Any]) -> bool:
-    users = (reference() for reference in in_use.keyrefs())  # of a copy, because other threads may change `in_use`
+    users = (reference() for reference in in_use.keyrefs())  # `keyrefs` copies, so other threads may change `in_use`
     return any(user is not None and in_use.get(user) is d for user in users)
 
 
@@ -361,17 +361,17 @@ def opener(d: Any, prefix: str, settings: Mapping[str, Any], linearizable: bool 
     path = arguments.pop("path", None)
     written_prefixes = [prefix] if linearizable is None else prefixes_of(prefix)
     has_location = path is not None or arguments.get("connect") is not None
-    if d is not None or not has_location:
-        given_dict = getattr(d, "sync", d)
-        if not isinstance(given_dict, ReplicatedDict) or path is not None or arguments:
-            raise TypeError("give either a ReplicatedDict, or the arguments to open one: path=... or connect=...")
-        return Opener(given_dict, written_prefixes)
-    copied_prefixes = [prefix] if linearizable is None else copy_for(prefix, linearizable)
-    source = completed(path, arguments, copied_prefixes)
-    is_member = any(source.arguments.get(name) for name in ("address", "peers", "join", "discover"))
-    if is_member:
-        opened(replace(source, prefixes=()))  # replacing a dict that is already open would start threads
-    return Opener(source, written_prefixes)
+    if d is None and has_location:
+        copied_prefixes = [prefix] if linearizable is None else copy_for(prefix, linearizable)
+        source = completed(path, arguments, copied_prefixes)
+        is_member = any(source.arguments.get(name) for name in ("address", "peers", "join", "discover"))
+        if is_member:
+            opened(replace(source, prefixes=()))  # replacing a dict that is already open would start threads
+        return Opener(source, written_prefixes)
+    given_dict = getattr(d, "sync", d)
+    if not isinstance(given_dict, ReplicatedDict) or path is not None or arguments:
+        raise TypeError("give either a ReplicatedDict, or the arguments to open one: path=... or connect=...")
+    return Opener(given_dict, written_prefixes)
 
 
 def _after_fork() -> None:

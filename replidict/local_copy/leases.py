@@ -229,6 +229,7 @@ class HeldLeases:
         return lease
 
     def _may_reuse(self, lease: HeldLease) -> bool:
+        """Whether a lease is in use or was renewed recently, and belongs to this process alone."""
         if lease.era is not self._era():
             return False  # a clone of this process may share it
         return bool(lease.users) or self._consensus.clock() < lease.counts_from + REUSE_BEFORE * lease.ttl

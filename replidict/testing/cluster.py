@@ -18,7 +18,6 @@ from replidict.api.replicated_dict import ReplicatedDict
 from replidict.errors import ReplidictError, counted
 from replidict.fsm.values.codec import DEFAULT_CODEC, Codec
 from replidict.node.lifecycle.node_runner import NodeRunner
-from replidict.node.raft_node import RaftNode
 from replidict.options import Options, Seconds
 from replidict.runtime.operating_system import listen_alone
 from replidict.runtime.threads import Latch, clock
@@ -439,12 +438,9 @@ class Cluster:
         for i in sorted(nodes, key=lambda i: i != leader):  # the leader first, because its clock is authoritative
             self._in_thread(i, partial(nodes[i].cluster_clock.skip_to, new_time_ms))
         if leader is not None:
-            self._await_expiry(nodes[leader])
+            is_done = partial(nothing_is_due, nodes[leader])
+            self._wait_until(lambda: nodes[leader].call(is_done).result(), "the expired keys and leases are removed")
             self._settle()
         for i, node in nodes.items():
             self._in_thread(i, partial(node.leases.elapse, seconds))
         self._settle()
-
-    def _await_expiry(self, leader: RaftNode) -> None:
-        is_done = partial(nothing_is_due, leader)
-        self._wait_until(lambda: leader.call(is_done).result(), "the expired keys and leases are removed")

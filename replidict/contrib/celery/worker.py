@@ -34,20 +34,21 @@ class ConsumerStep(bootsteps.StartStopStep):
         """Patch Celery's consumer, so that acknowledgements wake its loop, and tasks that it has lost don't run."""
         super().__init__(consumer, **kwargs)
         self._loop_thread = 0
-        consumer.call_soon = partial(self._call_soon_and_wake, consumer, consumer.call_soon)
+        call_soon = consumer.call_soon
+
+        def call_and_wake(*args: Any, **kwargs: Any) -> Any:
+            """Celery 5.6 doesn't wake its loop when a pool's thread or greenlet hands it an acknowledgement."""
+            promise = call_soon(*args, **kwargs)
+            connection = consumer.connection
+            if connection is not None and threading.get_ident() != self._loop_thread:
+                connection.transport.interrupt()
+            return promise
+
+        consumer.call_soon = call_and_wake
         consumer.start = partial(_as_consumer, consumer.start)
         # These two methods run a task whose ETA has come.
         consumer.apply_eta_task = _unless_lost(consumer.apply_eta_task)
         consumer._limit_post_eta = _unless_lost(consumer._limit_post_eta)
-
-    def _call_soon_and_wake(self, consumer: Any, call_soon: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Celery 5.6 doesn't wake its loop when a pool's thread or greenlet hands it an acknowledgement."""
-        promise = call_soon(*args, **kwargs)
-        if threading.get_ident() != self._loop_thread:
-            connection = consumer.connection
-            if connection is not None:
-                connection.transport.interrupt()
-        return promise
 
     @override
     def start(self, consumer: Any) -> None:
@@ -74,8 +75,8 @@ def _as_consumer(start: Callable[[], object]) -> None:
 
 
 def _unless_lost(run: Callable[..., object]) -> Callable[..., None]:
-    """Make a method that runs a task skip one that is back in the queue. Celery 5.6 keeps such tasks under gevent, and
-    no release notices the loss while its pool blocks its loop."""
+    """Wrap `run`, so that it skips a task that is back in the queue. Celery 5.6 keeps such tasks under gevent, and no
+    release notices the loss while its pool blocks its loop."""
 
     @wraps(run)
     def run_unless_lost(task: Any, *args: Any) -> None:
