@@ -353,7 +353,7 @@ def _with_secret(secret: Secret) -> Security:
 
 
 def _without_credentials(exposed: str | None, insecure: bool, require_encryption: bool) -> Security:
-    """`exposed` is an address of the node that is not on loopback, if it has one. That needs `insecure`."""
+    """Allow only loopback, unless `insecure` is set. `exposed` is an address of the node outside loopback, if any."""
     if exposed is None:
         return Security("plain", loopback_only=not insecure, require_encryption=require_encryption)
     if not insecure:

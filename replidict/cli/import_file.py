@@ -8,7 +8,7 @@ import sqlite3
 import sys
 import time
 from collections.abc import Callable, Hashable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import IO
 
@@ -203,7 +203,7 @@ def import_file(
     with connect() as client:
         limits = client.request(msg.GetLimitsRequest)
     with closing(Checked()) as checked:
-        with _refusing_file(name):
+        try:
             if is_table:
                 with open_table(Path(file), table, key) as source, long_ints():
                     _check(checked.add(source.entries(text_keys=bool(prefix)), prefix, limits), source.done)
@@ -211,6 +211,12 @@ def import_file(
                 with click.open_file(file, "rb") as stream, long_ints():
                     entries = _read_text(stream, limits, file, file_format, key, encoding)
                     _check(checked.add(entries, prefix, limits), _position_in(stream))
+        except MemoryError as error:
+            raise Failure(f"{name}: not enough memory to read it: split it. Nothing was changed") from error
+        except InvalidFile as error:
+            raise Failure(f"{name}: {error}. Nothing was changed") from error
+        except sqlite3.Error as error:
+            raise Failure(f"{name}: can't check it in TMPDIR: {error}. Nothing was changed") from error
         with connect() as client, unknown_if_interrupted(client):
             _check_on_node(client, checked)
             with (
@@ -220,19 +226,6 @@ def import_file(
                 revision = _write(client, checked)
             result: dict[str, object] = {"keys": checked.count, "revision": revision}
             print_result(as_json, result, f"{name}: {counted(checked.count, 'key')}, revision {revision}")
-
-
-@contextmanager
-def _refusing_file(name: str) -> Iterator[None]:
-    """Turn the errors of reading and checking a file into a `Failure` that names it."""
-    try:
-        yield
-    except MemoryError as error:
-        raise Failure(f"{name}: not enough memory to read it: split it. Nothing was changed") from error
-    except InvalidFile as error:
-        raise Failure(f"{name}: {error}. Nothing was changed") from error
-    except sqlite3.Error as error:
-        raise Failure(f"{name}: can't check it in TMPDIR: {error}. Nothing was changed") from error
 
 
 def _read_text(

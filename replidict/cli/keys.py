@@ -129,7 +129,18 @@ def set_value(
     with connect() as client, unknown_if_interrupted(client):
         if len(data) > MiB:  # a node disconnects a client that far exceeds its limit
             check_size("value", data, client.request(msg.GetLimitsRequest).value_bytes)
-        answer = _store(client, encoded_key, data, if_absent, if_revision, ttl, fence)
+        # Send the simplest request that can express the options.
+        answer: msg.ConditionAnswer | msg.RevisionAnswer
+        if fence is not None:
+            answer = client.request(msg.SetFencedRequest, encoded_key, data, *fence, ttl, if_absent, if_revision)
+        elif ttl is not None:
+            answer = client.request(msg.SetWithTtlRequest, encoded_key, data, ttl, if_absent, if_revision)
+        elif if_revision is not None:
+            answer = client.request(msg.ReplaceRequest, encoded_key, data, if_revision)
+        elif if_absent:
+            answer = client.request(msg.AddRequest, encoded_key, data)
+        else:
+            answer = client.request(msg.SetRequest, encoded_key, data)
         was_stored = isinstance(answer, msg.RevisionAnswer) or answer.held
         result = {"revision": answer.revision} if isinstance(answer, msg.RevisionAnswer) else {}
         if as_json:
@@ -141,27 +152,6 @@ def set_value(
             hint_at_literal(value)
         if value is None and data == encode("") and "=" in key:
             click.echo(f"Hint: the key is {brief(key)}, and its value is empty: write KEY VALUE, without =", err=True)
-
-
-def _store(
-    client: Client,
-    key: bytes,
-    data: bytes,
-    if_absent: bool,
-    if_revision: int | None,
-    ttl: float | None,
-    fence: tuple[str, int] | None,
-) -> msg.ConditionAnswer | msg.RevisionAnswer:
-    """Send the simplest request that can express these options."""
-    if fence is not None:
-        return client.request(msg.SetFencedRequest, key, data, *fence, ttl, if_absent, if_revision)
-    if ttl is not None:
-        return client.request(msg.SetWithTtlRequest, key, data, ttl, if_absent, if_revision)
-    if if_revision is not None:
-        return client.request(msg.ReplaceRequest, key, data, if_revision)
-    if if_absent:
-        return client.request(msg.AddRequest, key, data)
-    return client.request(msg.SetRequest, key, data)
 
 
 def _encode_input(connect: Callable[[], Client], literal: bool) -> bytes:

@@ -194,7 +194,7 @@ def _acquire(d: ReplicatedDict[Any, Any], named_lock: Lock, ttl: float, seconds:
 
 
 def _wait_for_recent_renewal(held: Held, ttl: float) -> None:
-    """Without one, the command might be killed as soon as it has started. Also returns if the lock is lost."""
+    """Wait until the command would not be killed as soon as it has started, or until the lock is lost."""
     while clock() > renewed_at(held) + START_BEFORE * ttl:
         if held.lost.wait(POLL_SECONDS):
             return
@@ -248,7 +248,7 @@ class _Supervisor:
         self._renewal_was_late = False  # whether the command got SIGTERM for that reason
         self._was_told_to_stop = False  # whether this process has received one of `STOPPING`
         self._leftover_signals: Iterator[int] | None = None
-        self._last_seen_running = clock()
+        self._last_seen_running = clock()  # when the command itself was last seen running
 
     def run(self) -> int:
         """Wait until the command and its descendants have ended, and return its exit status as a shell reports it."""
@@ -257,7 +257,7 @@ class _Supervisor:
             exit_status = self._group.poll()
             self._group.follow_stop(partial(is_held, self._held))
             last_renewal = renewed_at(self._held)
-            self._group.kill_at(last_renewal + KILL_AT * self._ttl)
+            self._group.kill_at(last_renewal + KILL_AT * self._ttl)  # each renewal postpones the watchdog's kill
             if exit_status is None:
                 self._last_seen_running = clock()
             if exit_status is None or self._descendants_are_cleaning_up():
@@ -269,7 +269,7 @@ class _Supervisor:
             self._pass_on_next_signal()
 
     def _descendants_are_cleaning_up(self) -> bool:
-        """Whether processes that got SIGTERM together with the command are still running, and may do so (rule 2)."""
+        """Whether processes that got SIGTERM with the command are still running, and have time left (rule 2)."""
         return clock() < self._last_seen_running + CLEAN_UP_SECONDS and self._group.is_terminating()
 
     def _terminate_if_late(self, last_renewal: float) -> None:

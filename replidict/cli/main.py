@@ -7,7 +7,6 @@ import logging
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from difflib import get_close_matches
 from functools import cache
 from importlib import import_module
@@ -126,7 +125,15 @@ def serve(
     name = name or socket.gethostname()
     creates_cluster = bootstrap or bool(peers)
     joins_cluster = join is not None
-    _check_membership_flags(creates_cluster, joins_cluster, bool(discover), voter_count, no_vote)
+    if joins_cluster and creates_cluster:
+        raise click.UsageError("--join joins a running cluster, --bootstrap and --peer create a new one: not both")
+    if discover and (creates_cluster or joins_cluster):
+        raise click.UsageError("--discover finds the other nodes by itself: leave out --bootstrap, --peer and --join")
+    if voter_count is not None and not discover:
+        raise click.UsageError("--voter-count goes with --discover: without that, it would have no effect")
+    if no_vote and not (joins_cluster or discover):
+        raise click.UsageError("--no-vote goes with --join or --discover: founders all vote")
+
     # The arguments with which the node creates or joins its cluster.
     as_founder: dict[str, Any] = {"peers": peers}
     as_joiner: dict[str, Any] = {"join": join, "voter": not no_vote}
@@ -153,23 +160,11 @@ def serve(
     server.run(name, directory, http, http_token_file, options, node)
 
 
-def _check_membership_flags(
-    creates_cluster: bool, joins_cluster: bool, discovers: bool, voter_count: int | None, no_vote: bool
-) -> None:
-    if joins_cluster and creates_cluster:
-        raise click.UsageError("--join joins a running cluster, --bootstrap and --peer create a new one: not both")
-    if discovers and (creates_cluster or joins_cluster):
-        raise click.UsageError("--discover finds the other nodes by itself: leave out --bootstrap, --peer and --join")
-    if voter_count is not None and not discovers:
-        raise click.UsageError("--voter-count goes with --discover: without that, it would have no effect")
-    if no_vote and not (joins_cluster or discovers):
-        raise click.UsageError("--no-vote goes with --join or --discover: founders all vote")
-
-
 def _is_other_node(address: str | None, own_address: str) -> bool:
-    with suppress(ReplidictError):  # an invalid address can't be checked
+    try:
         return address is not None and not is_same(address, own_address)
-    return False
+    except ReplidictError:  # an invalid address can't be checked
+        return False
 
 
 def _options_of(flags: dict[str, Any], assignments: Iterable[str]) -> Options:

@@ -116,7 +116,8 @@ def errors_as_messages() -> Iterator[None]:
     try:
         yield
     except ReplidictError as error:
-        raise Failure(_with_flags(error), _status_of(error)) from error
+        status = next((status for kind, status in _STATUS if isinstance(error, kind)), NOT_DONE)
+        raise Failure(_with_flags(error), status) from error
     except OSError as error:
         if error.errno == errno.EPIPE and not _is_changing():  # click exits silently
             raise
@@ -125,10 +126,6 @@ def errors_as_messages() -> Iterator[None]:
         raise Failure("interrupted", INTERRUPTED) from error
     except ValueError as error:  # an invalid argument
         raise click.UsageError(_with_flags(error)) from error
-
-
-def _status_of(error: ReplidictError) -> int:
-    return next((status for kind, status in _STATUS if isinstance(error, kind)), NOT_DONE)
 
 
 def _failure_of(error: OSError) -> Failure:

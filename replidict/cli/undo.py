@@ -16,7 +16,7 @@ from typing import IO, Any
 import click
 from click.core import ParameterSource
 
-from replidict.api.archive import Archive, Past, is_foreign, reverting
+from replidict.api.archive import Archive, is_foreign, reverting
 from replidict.api.internals import core_of
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.calls.revert import Deviation
@@ -226,15 +226,18 @@ def revert(
         _print_choice(past._state.source.name, when, past._state.describe(), target)
         only_adds = not counts.changed and not counts.deleted
         names_node = _source_of_node() is ParameterSource.COMMANDLINE
-        may_be_foreign = other_cluster or (names_node and only_adds)
-        if not may_be_foreign and is_foreign(core, past, plan.revision):
+        allows_foreign = other_cluster or (names_node and only_adds)
+        if not allows_foreign and is_foreign(core, past, plan.revision):
             raise Failure(
                 f"{past._state.source.name} belongs to another cluster than the node {target_node}, so nothing was "
                 f"written. It would add {counted(counts.added, 'key')} there, change {counts.changed:,} and delete "
                 f"{counts.deleted:,}. Check --node and REPLIDICT_NODE. If you do mean that cluster, add --other-cluster"
             )
-        if plan.differences:
-            _refuse_time_beyond_archive(when, past)
+        if isinstance(when, dt.datetime) and past._state.is_at_end and plan.differences:
+            raise Failure(
+                f"the archive ends at revision {past.revision}, and lacks later writes, which may be older than that "
+                f"time. Read the directory of a healthy member, or give --at {past.revision} to go back that far"
+            )
         if dry_run:
             core.run(plan.rehearse, timeout)
             if not as_json:
@@ -248,14 +251,6 @@ def revert(
     verb = "Would revert" if dry_run else "Reverted"
     result = {"revision": past.revision, **counts._asdict(), "dry_run": dry_run}
     print_result(as_json, result, f"{verb} to revision {past.revision}: {summary}")
-
-
-def _refuse_time_beyond_archive(when: When, past: Past) -> None:
-    if isinstance(when, dt.datetime) and past._state.is_at_end:
-        raise Failure(
-            f"the archive ends at revision {past.revision}, and lacks later writes, which may be older than that "
-            f"time. Read the directory of a healthy member, or give --at {past.revision} to go back that far"
-        )
 
 
 @contextmanager

@@ -75,7 +75,7 @@ def descendants(root: int, spared: Collection[int] = ()) -> list[Process]:
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb", buffering=0) as file:  # it may have ended
             fields = file.read().rpartition(b")")[2].split()  # those after the name, which may contain anything
-            thread_count = int(fields[17])
+            thread_count = int(fields[17])  # comes first, so that an empty file raises `IndexError`
             state, parent, group, session = fields[:4]
             is_alive = state != b"Z" or thread_count > 1  # a zombie's other threads may still be running
             if pid not in spared:

@@ -135,8 +135,8 @@ class Watchdog:
         previous = self._last_sample
         sample = self._sample()
         self._last_sample = sample
-        has_progressed = previous is not None and sample is not None and _has_progressed(previous, sample, elapsed)
-        if has_progressed or sample is None:  # a thread that can't be sampled gets the benefit of the doubt
+        # A thread that can't be sampled gets the benefit of the doubt.
+        if sample is None or (previous is not None and _has_progressed(previous, sample, elapsed)):
             self._note_progress(LOOK_AFTER, sample)
             return None
         if self._stalled_for < self._limit:

@@ -219,7 +219,11 @@ def _data_rows(rows: Iterator[_Row], header: _Row, spellings: set[str], hint: _H
             if _names_in(row) == _names_in(header):  # the header is repeated, as in files that were joined
                 continue
             if _is_second_header(row, above, below, header, spellings):
-                raise _second_header(row, header)
+                raise InvalidFile(
+                    f"this line looks like a header, but so does line {header.line}. Remove the lines above the real "
+                    "header, or split the file. If this line is data, give the key's column another name",
+                    row.line,
+                )
             if not has_hinted and key_name in map(str.casefold, row.filled):
                 hint(f"line {row.line:,} is imported as data, although it has the name of the key's column")
                 has_hinted = True
@@ -229,14 +233,6 @@ def _data_rows(rows: Iterator[_Row], header: _Row, spellings: set[str], hint: _H
 
 def _is_underline(row: _Row) -> bool:
     return "---" in row.text and all(map(_DASHES.fullmatch, row.filled))
-
-
-def _second_header(row: _Row, header: _Row) -> InvalidFile:
-    return InvalidFile(
-        f"this line looks like a header, but so does line {header.line}. Remove the lines above the real header, or "
-        "split the file. If this line is data, give the key's column another name",
-        row.line,
-    )
 
 
 def _names_in(row: _Row) -> list[str]:
