@@ -306,11 +306,10 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
 
     def _read_batch(self) -> tuple[Found | None, Sequence[KeyChange]]:
         """Return the cursor's next batch, or None, and its visible changes. Skips batches with only hidden ones."""
-        batch = None
         try:
             if self._reached is not None:
                 raise from_elsewhere(self.cursor.revision, self._reached, self.cursor.history)
-            while (batch := self.cursor.read()) is not None and batch.changes:
+            while (batch := self.cursor.read()) is not None:
                 if changes := self._visible_changes(batch.changes):
                     return batch, changes
                 self.cursor.passed(batch)
@@ -319,7 +318,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
                 raise
             self._phase = _WatchPhase.SNAPSHOT
             self._reached = None
-        return batch, ()
+        return None, ()
 
     @override
     def wait(self, seconds: float | None) -> Steps[bool]:

@@ -12,8 +12,18 @@ from types import SimpleNamespace
 
 import pytest
 
-from replidict import ClosedError, DictFull, EncodingError, NotCommitted, OutcomeUnknown, ReplicatedDict, ReplidictError
+from replidict import (
+    ClosedError,
+    DictFull,
+    EncodingError,
+    NotCommitted,
+    Options,
+    OutcomeUnknown,
+    ReplicatedDict,
+    ReplidictError,
+)
 from replidict.api.scheduling import loop
+from replidict.api.scheduling.listing import is_hidden
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.testing import Cluster, fail_next, simulate
 from tests.support.clusters import QUICK, cluster, wait_until
@@ -175,6 +185,27 @@ def test_a_typed_view_leaves_out_the_records(any_dict):
         view.snapshot() == asyncio.run(view.aio.snapshot()) == program_items and len(view.scan("", versioned=True)) == 1
     )
     assert len(view) == 1
+
+
+def test_a_typed_watch_that_falls_behind_at_a_record_continues_with_a_snapshot(tmp_path, monkeypatch):
+    """If the history is lost just after a watch has skipped the record of a schedule, `resync=True` returns a snapshot
+    next, and no change without events."""
+    with ReplicatedDict(tmp_path, options=Options(history_entries=10), timeout=60) as d:
+        view = d.sub("app/", type=Mail)
+
+        def fall_behind(codec, key, data):
+            monkeypatch.setattr("replidict.api.watch.is_hidden", is_hidden)
+            for number in range(25):
+                view["mail"] = Mail(str(number))
+            assert is_hidden(codec, key, data)
+            return True
+
+        with view.watch(resync=True) as watch:
+            schedule_every_minute(view, Mail("all")).close()
+            monkeypatch.setattr("replidict.api.watch.is_hidden", fall_behind)
+            change = watch.next(60)
+        assert change.kind == "snapshot"
+        assert [(event.key, event.value) for event in change.events] == [("mail", Mail("24"))]
 
 
 def test_a_typed_view_is_drained_around_the_records(any_dict):
