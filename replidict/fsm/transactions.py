@@ -313,18 +313,18 @@ def planned(op: cmd.Transact, items: Mapping[Hashable, Item]) -> list[Step] | by
         item = items.get(canonical)
         stored_value = None if item is None else item.value
         old_value = planned_values.get(canonical, stored_value)
+        # None removes the key. That also goes for a conditional write in an `Expiring`, which no release sends.
+        value: bytes | None = None
         match write:
             case cmd.Put() | cmd.Rewrite():
-                value: bytes | None = write.value
+                value = write.value
+            case cmd.Delete() | cmd.FinishJob() if old_value is None:
+                continue  # there is nothing to remove
             case cmd.Increment():
                 total = incremented(write, old_value)
                 if not isinstance(total, bytes):
                     return write.key
                 value = total
-            case _:  # `Delete` or `FinishJob`
-                if old_value is None:
-                    continue  # there is nothing to remove
-                value = None
         planned_values[canonical] = value
         keep_expiry = isinstance(write, cmd.Increment | cmd.Rewrite)
         steps.append(Step(canonical, write.key, value, expiring, keep_expiry))

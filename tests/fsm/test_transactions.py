@@ -104,6 +104,15 @@ def test_a_transaction_does_what_a_dict_that_is_copied_would(steps: list[Any]) -
         assert machine.revision == machine.settled == model.revision
 
 
+def test_a_conditional_write_has_the_result_of_earlier_releases() -> None:
+    """No release sends a transaction whose write has a condition of its own, but the log's format allows it. It stores
+    nothing, and takes a revision even if the key is absent. All members must agree on that."""
+    machine = new_state_machine()
+    write = cmd.Expiring(cmd.Add(encode_key("a"), encode(1)), None, None)
+    assert apply_operation(machine, cmd.Transact([], [write])) == 1
+    assert content(machine) == []
+
+
 def test_what_cannot_be_read_changes_nothing() -> None:
     """If a check or a later write has a malformed key, the whole transaction is refused."""
     machine = new_state_machine()
