@@ -157,15 +157,9 @@ def modifiers_of(
         return Modifiers(fence=fence, keep_ttl=True)
     if ttl is None and lease is None and fence is None:
         return PLAIN
-    lease_id = None if lease is None else _id_for_write(lease)
-    ttl_ms = None if ttl is None else milliseconds(ttl_of(ttl))
-    return Modifiers(ttl_ms, lease_id, fence)
-
-
-def _id_for_write(lease: object) -> int:
-    """Validate the argument `lease` of a write, and return its id."""
-    if not isinstance(lease, BaseLease):
-        hint = ", awaited or entered by `async with`" if hasattr(lease, "__await__") else ""
-        raise ValueError(f"lease={brief(lease)}: must be the result of lease(){hint}")
-    lease._leases.revoke_if_lost(lease._held)
-    return lease.id
+    if lease is not None:
+        if not isinstance(lease, BaseLease):
+            hint = ", awaited or entered by `async with`" if hasattr(lease, "__await__") else ""
+            raise ValueError(f"lease={brief(lease)}: must be the result of lease(){hint}")
+        lease._leases.revoke_if_lost(lease._held)
+    return Modifiers(None if ttl is None else milliseconds(ttl_of(ttl)), None if lease is None else lease.id, fence)

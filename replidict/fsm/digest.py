@@ -143,38 +143,29 @@ class StateDigest:
         if only_has_key_changes and len(self._changes) < GATHER_ROWS and self._buffered_bytes < GATHER_BYTES:
             return  # the usual case: too little has been buffered to be worth hashing
 
-        if changes.deleted or self._deleted:
-            self._buffer_deleted(changes.deleted)
+        # Removed keys wait in a backlog, from which their hashes are subtracted a part at a time.
+        if self._deleted:  # work off more than is added, so that the backlog shrinks
+            self._hash_deleted(SETTLE_ROWS + len(changes.deleted))
+        self._deleted += changes.deleted
+
+        # For each named row, keep its content from before its first change, and from after its last one.
         if changes.system_rows:
-            self._buffer_system_rows(changes.system_rows, system_rows)
-        buffered_rows = len(self._changes) + len(self._system_rows_before)
-        is_full = buffered_rows >= GATHER_ROWS or self._buffered_bytes >= GATHER_BYTES
-        if len(self._changes) > SETTLE_ROWS:
-            self._reduce_backlog(new_count=len(changes.rows))
-        elif is_full and len(self._deleted) <= SETTLE_ROWS:  # without a backlog, all of it can be hashed at once
-            self.settle()
-
-    def _buffer_deleted(self, items: list[Item]) -> None:
-        """Add removed items to their backlog, after working off more than that many, so that the backlog shrinks."""
-        if self._deleted:
-            self._hash_deleted(SETTLE_ROWS + len(items))
-        self._deleted += items
-
-    def _buffer_system_rows(self, changed: Mapping[str, bytes | None], previous: Mapping[str, bytes]) -> None:
-        """For each named row, keep its content from before its first change, and from after its last one."""
-        before = self._system_rows_before
-        for name in with_keep_alive(changed):
-            if name not in before:
-                before[name] = previous.get(name)
-        self._system_rows_after.update(changed)
-        if len(before) >= GATHER_ROWS:
+            for name in with_keep_alive(changes.system_rows):
+                if name not in self._system_rows_before:
+                    self._system_rows_before[name] = system_rows.get(name)
+            self._system_rows_after.update(changes.system_rows)
+        if len(self._system_rows_before) >= GATHER_ROWS:
             self._hash_system_rows()
 
-    def _reduce_backlog(self, new_count: int) -> None:
-        """Hash a part of the changes to keys, but not the `new_count` newest: if there are many, applying them has
-        already delayed writes."""
-        older_count = len(self._changes) - new_count
-        self._hash_key_changes(min(older_count, SETTLE_ROWS + new_count))
+        if len(self._changes) > SETTLE_ROWS:
+            # There is a backlog of changed keys, so hash a part of the older ones. Don't hash the new changes yet: if
+            # there are many, applying them has already delayed writes.
+            older_count = len(self._changes) - len(changes.rows)
+            self._hash_key_changes(min(older_count, SETTLE_ROWS + len(changes.rows)))
+        elif len(self._deleted) <= SETTLE_ROWS:  # there is no backlog, so the whole buffer can be hashed at once
+            buffered_rows = len(self._changes) + len(self._system_rows_before)
+            if buffered_rows >= GATHER_ROWS or self._buffered_bytes >= GATHER_BYTES:
+                self.settle()
 
     def _hash_deleted(self, count: int) -> None:
         """Subtract the hashes of up to `count` removed items."""

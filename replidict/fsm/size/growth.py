@@ -129,7 +129,9 @@ class Growth:
                 self._increment(op)
             case cmd.Expire():
                 if op.ttl_ms is not None:
-                    self._give_ttl(canonical_key(op.key))
+                    key = canonical_key(op.key)
+                    if cost := self._planned_cost(key):  # otherwise the key is absent
+                        self._planned[key] = cost._replace(expires=True)
             case cmd.Append() | cmd.PutJob():
                 self._add_entry(op, most_removed=None)
             case cmd.Transact():
@@ -145,10 +147,6 @@ class Growth:
             return  # the increment fails
         is_new_with_ttl = old_value is None and op.needs_time()
         self._store(key, op.key, total, expires=True if is_new_with_ttl else None)
-
-    def _give_ttl(self, key: Hashable) -> None:
-        if cost := self._planned_cost(key):  # otherwise the key is absent
-            self._planned[key] = cost._replace(expires=True)
 
     def _transact(self, op: cmd.Transact) -> None:
         """Record the changes of a transaction: first those to ordinary keys, and then its jobs and stream entries."""

@@ -386,8 +386,9 @@ def _to_msgpack_types(value: Any, most: int) -> Any:
                 elif kind in _CONTAINERS:
                     if len(stack) > MAX_DEPTH:
                         raise _Refused(_TOO_DEEP)
-                    inner_parts = tuple(chain.from_iterable(part.items()) if kind is dict else part)
-                    stack.append(_PartlyEncoded(kind, inner_parts))
+                    stack.append(
+                        _PartlyEncoded(kind, tuple(chain.from_iterable(part.items()) if kind is dict else part))
+                    )
                     break  # convert the inner container first
                 else:
                     leaf = _convert_leaf(part, kind)

@@ -408,14 +408,11 @@ def _number(value: float | Decimal) -> bytes:
         value = int(value)
     if -(2**63) <= value < 2**64:
         return _pack(int(value))
-    digits, zeros = _strip_zeros(abs(value))  # so that the result is the same as for an equal `Decimal`
-    return _scaled(value < 0, digits, zeros)
 
-
-def _strip_zeros(digits: int) -> tuple[int, int]:
-    """Return a positive number without its trailing decimal zeros, and how many there were."""
-    if digits % 10:
-        return digits, 0
+    # Strip the trailing zeros, many at a time, so that the result is the same as for an equal `Decimal`.
+    digits = abs(value)
+    if digits % 10:  # there are none
+        return _scaled(value < 0, digits, 0)
     zeros = 0
     # `step` is how many zeros to try at once. It begins as a power of two above the number of decimal digits.
     step = 1 << (digits.bit_length() // 3).bit_length()
@@ -426,7 +423,7 @@ def _strip_zeros(digits: int) -> tuple[int, int]:
         else:
             digits = shorter
             zeros += step
-    return digits, zeros
+    return _scaled(value < 0, digits, zeros)
 
 
 def _decimal(value: Decimal) -> bytes:
