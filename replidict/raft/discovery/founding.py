@@ -182,7 +182,7 @@ class Newcomer:
         self._note_conflict()
         if self.in_conflict:
             return
-        if founding := self._founded(reports):
+        if founding := self._founding_that_created_cluster(reports):
             self._enter(self._as_founder(founding))
         elif members := _members_in(answers):
             yield from self._join(members)
@@ -230,7 +230,7 @@ class Newcomer:
         else:
             self.in_conflict = []
 
-    def _founded(self, reports: list[NodeReport]) -> Founding | None:
+    def _founding_that_created_cluster(self, reports: list[NodeReport]) -> Founding | None:
         """Of the foundings to which this node has promised, return the one that makes it a founder, and that a report
         shows to have succeeded (rule 4). Returns None if there is none."""
         given = self._promises.given

@@ -136,20 +136,20 @@ def founders_follow_the_proposer() -> Replacements:
 def founders_are_named_by_id() -> Replacements:
     "Rule 4. A node that has lost its disk, or shares an address, is taken for the founder that had its address."
     may_promise = founding.may_promise
-    founded = Newcomer._founded
+    original = Newcomer._founding_that_created_cluster
 
     def by_address(self, reports):
         node_id = self._node_id
         for given in self._promises.given:
             self._node_id = given.founders.get(self._address, node_id)
         try:
-            return founded(self, reports)
+            return original(self, reports)
         finally:
             self._node_id = node_id
 
     yield founding, "may_promise", lambda report, new: may_promise(replace(report, node_id=new.proposer), new)
     yield founding, "has_promised", lambda answer, _, new: not isinstance(answer, str) and new in answer.promises.given
-    yield Newcomer, "_founded", by_address
+    yield Newcomer, "_founding_that_created_cluster", by_address
 
 
 @mutant
