@@ -141,7 +141,9 @@ class NodeFile:
                 self.mark.note_applied(index, term_id)
             except OSError as error:
                 if error.errno not in NO_ROOM:
-                    self.fail_to("write its high-water mark", error)
+                    self.fail_to(
+                        "write the file `mark` beside it, which records how far the database has been written", error
+                    )
 
     # -- the write-ahead log ----------------------------------------------------------------------------------------
 

@@ -155,7 +155,9 @@ class Store:
                 self.measure()
                 self.flush()
                 if self.file.wal is not None:
-                    with self.file.writing("write its high-water mark"):
+                    with self.file.writing(
+                        "write the file `mark` beside it, which records how far the database has been written"
+                    ):
                         self.file.wal.forget_size()  # otherwise the checkpoint would sync the mark once more
                 # SQLite would run a checkpoint on closing, too. But it would ignore errors, and on a full disk it would
                 # lack the space that the ballast file reserves.

@@ -82,7 +82,9 @@ class Repair:
             mark = read_mark(directory)
         except OSError as error:
             if not is_unreadable(error):
-                raise RepairRefusedError(f"its high-water mark can't be read: {error}") from error
+                raise RepairRefusedError(
+                    f"the file `mark`, which records how far the database has been written, can't be read: {error}"
+                ) from error
             mark = None  # as if its checksums were wrong
         applied = (0, 0) if mark is None else (mark.applied, mark.applied_term)
         folder = unused_folder(directory, new_id)
