@@ -285,17 +285,11 @@ class Archiving(HelperThread):
         if has_failed or is_done or not node_state.may_upload:
             finished.set()
         elif self._job is None:
-            self._begin_last_job(node_state.applied)
-
-    def _begin_last_job(self, applied: int) -> None:
-        """Upload what is pending, and prune the archive."""
-        if not self._has_begun_last_job:
-            self._uploader.tidy_at = -inf  # prune now, even if that is not due
-        self._has_begun_last_job = True
-        if self._pending:
-            self._begin_job(partial(self._upload, self._uploader, applied))  # also prunes, if that is due
-        else:
-            self._begin_job(self._uploader.tidy)
+            if not self._has_begun_last_job:
+                self._uploader.tidy_at = -inf  # prune now, even if that is not due
+            self._has_begun_last_job = True
+            upload_and_prune = partial(self._upload, self._uploader, node_state.applied)
+            self._begin_job(upload_and_prune if self._pending else self._uploader.tidy)
 
     def _begin_job(self, job: Callable[[], None]) -> None:
         self._job = Call(job, partial(self._wakeups.put, None))

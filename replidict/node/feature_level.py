@@ -86,9 +86,7 @@ class FeatureLevel:
         engine = self._engine
         is_new = engine.log.last_index == 0
         is_restored = not engine.peers and engine.log.last_index == engine.store.log.start.index
-        if is_new or is_restored:  # it has had no programs
-            return
-        if not self._levels_ahead:
+        if is_new or is_restored or not self._levels_ahead:  # a new or restored node has had no programs
             return
         for level in self._levels_ahead:
             began = self._last_run.wait_began(level)

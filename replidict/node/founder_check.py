@@ -103,19 +103,14 @@ class FounderCheck:
                 self._on_result(address, self._calls.pop(address))
             if peer.connected:
                 self._on_connected(address)
-            else:
-                self._ask_if_due(address, now, pause)
+            elif address not in self._calls and now >= self._asked_at.get(address, -inf) + pause:
+                self._asked_at[address] = now
+                self._calls[address] = self._status_at(address)
         if now >= self._wait_until:
             self.awaited = frozenset()  # stop waiting for the peers that have not answered
         engine.elections.is_held_back = bool(self.taken or self.awaited)
         if self.taken:
             engine.elections.step_down(engine.state.term)  # ignore votes that are still in flight
-
-    def _ask_if_due(self, address: str, now: float, pause: float) -> None:
-        is_due = now >= self._asked_at.get(address, -inf) + pause
-        if is_due and address not in self._calls:
-            self._asked_at[address] = now
-            self._calls[address] = self._status_at(address)
 
     def _on_connected(self, address: str) -> None:
         self.awaited = frozenset() if address in self._members_with_entries else self.awaited - {address}

@@ -249,7 +249,17 @@ class NodeRunner(ThreadRunner, ProgramListener):
             _claim_file(directory, cleanup)
             has_just_joined = _create_if_empty(directory, settings, join, cleanup)
             store = _connect_store(directory, options.durability, log_retain, cleanup)
-            self._fit_to_settings(store, settings, security, join, has_just_joined)
+
+            # A founder that has neither voted nor stored entries may take a corrected `peers=`, or join a cluster.
+            if join is None:
+                take_correction(store, settings.address, settings.founders)
+            elif not has_just_joined:
+                has_just_joined = join_instead(store, settings.listen, join)
+
+            # Check that the database fits the address and `join=`.
+            _check_owner(store, directory.path, settings, security)
+            if join is not None and not has_just_joined:
+                self._check_joined(store, join)
 
             # Build the node, and apply the entries that are known to be committed.
             self.address = store.member.identity.address
@@ -270,20 +280,6 @@ class NodeRunner(ThreadRunner, ProgramListener):
                 self.node.note_limits()
             self.parts.recover()
             return cleanup.pop_all()
-
-    def _fit_to_settings(
-        self, store: Store, settings: NodeSettings, security: Security | None, join: Joiner | None, has_joined: bool
-    ) -> None:
-        """Check that the database fits the address and `join=`. Before that, a founder that has neither voted nor
-        stored entries may take a corrected `peers=`, or join a cluster instead. `has_joined` says whether the node has
-        just joined with `join`."""
-        if join is None:
-            take_correction(store, settings.address, settings.founders)
-        elif not has_joined:
-            has_joined = join_instead(store, settings.listen, join)
-        _check_owner(store, self.directory.path, settings, security)
-        if join is not None and not has_joined:
-            self._check_joined(store, join)
 
     def _environment(
         self, store: Store, settings: NodeSettings, security: Security | None, cleanup: ExitStack

@@ -119,19 +119,14 @@ class EffectFeeds:
             elif kind == "series" and data is None:  # the row of a stream or queue was deleted
                 self.destroyed += 1
             elif kind == "lock" and name.startswith(TRANSACT_LOCK):
-                self._on_transact_lock(name, exists=bool(data))
+                other_locks = [each for each in self.transact_locks if each != name]
+                self._note_transact_locks([*other_locks, name] if data else other_locks)
         for request in changes.requests:
             for feed in self.of_request.get(request, ()):
                 feed.on_request(request)
         for key in changes.retimed:  # the keys whose deadline has changed
             for feed in self._feeds_that_copy(key):
                 feed.on_retimed(key)
-
-    def _on_transact_lock(self, name: str, exists: bool) -> None:
-        names = [each for each in self.transact_locks if each != name]
-        if exists:
-            names.append(name)
-        self._note_transact_locks(names)
 
     def _feeds_that_copy(self, key: Hashable) -> Iterator[EffectFeed]:
         yield from self.of_pin.get(key, ())

@@ -179,33 +179,20 @@ class LogFeed(Feed):
     def _send_header(self, header: msg.StateHeader, system_rows: Iterator[tuple[str, bytes]]) -> Iterator[bool]:
         """Send the header with the system rows. There is a row for each ttl, so they are encoded a chunk at a time.
         Yields True between the chunks."""
-        chunks = in_parts(system_rows, lambda _: ROW_BYTES, CHUNK_BYTES)
-        encoded_rows = _EncodedMap()
-        encoded_rows.add(next(chunks, []))
-        for pauses, rows in enumerate(chunks):
-            if pauses == 0:
+        encoded = bytearray()
+        row_count = 0
+        for chunk_number, rows in enumerate(in_parts(system_rows, lambda _: ROW_BYTES, CHUNK_BYTES)):
+            if chunk_number == 1:
                 # Send the header without its rows for now, so that the process doesn't give up on a silent node.
                 self._connection.send(msg.encode(header))
-            self.state_bytes += CHUNK_BYTES
-            yield True
-            encoded_rows.add(rows)
-        complete_header = msgspec.structs.replace(header, kept=encoded_rows.raw())
+            if chunk_number > 0:
+                self.state_bytes += CHUNK_BYTES
+                yield True
+            encoded += b"".join(map(msg.encode, chain.from_iterable(rows)))
+            row_count += len(rows)
+        encoded_map = msgspec.Raw(MAP_32 + row_count.to_bytes(4) + encoded)  # a MessagePack map of all rows
+        complete_header = msgspec.structs.replace(header, kept=encoded_map)
         self._connection.send(msg.encode(complete_header))
-
-
-class _EncodedMap:
-    """A MessagePack map that is encoded in several steps."""
-
-    def __init__(self) -> None:
-        self._length = 0
-        self._body = bytearray()
-
-    def add(self, pairs: list[tuple[str, bytes]]) -> None:
-        self._body += b"".join(map(msg.encode, chain.from_iterable(pairs)))
-        self._length += len(pairs)
-
-    def raw(self) -> msgspec.Raw:
-        return msgspec.Raw(MAP_32 + self._length.to_bytes(4) + self._body)
 
 
 def too_old(release: Release) -> str:

@@ -43,7 +43,7 @@ from replidict.local_copy.calls import Prepared
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.key_ranges import keys_in_order
 from replidict.local_copy.leases import milliseconds
-from replidict.local_copy.reads import Read, confirm
+from replidict.local_copy.reads import confirm
 from replidict.local_copy.waiting import Waiter, acting_for, run
 from replidict.local_copy.watch_history import Cursor, Found, Interest, from_elsewhere
 from replidict.messages import client_messages as msg
@@ -106,14 +106,25 @@ def changes_for(
     wakeups = SimpleQueue[None]()
     wake = partial(wakeups.put, None)
     cursor = Cursor(history, interest, wake, after)
-    revision_check = _RevisionCheck(node, after, wake)
+    lower_revision: int | None = None  # the cluster's revision, if that turns out to be lower than the client's
+
+    def is_client_ahead() -> bool:
+        return after > node.machine.revision
+
+    def on_client_ahead() -> None:
+        nonlocal lower_revision
+        lower_revision = node.machine.revision
+        wake()
+
+    # If the client is ahead, this node may just be lagging behind, so ask the leader.
+    confirming_read = confirm(node.reads, is_client_ahead, on_client_ahead) if is_client_ahead() else None
     try:
         yield EventsAnswer(request.id, after, True, [], warning)
         sent_revision = after
         report_at = clock() + CHECK_INTERVAL
         while node.failure is None and is_listening():
-            if revision_check.lower_revision is not None:
-                raise from_elsewhere(after, revision_check.lower_revision, history)
+            if lower_revision is not None:
+                raise from_elsewhere(after, lower_revision, history)
             if (batch := cursor.read()) is not None:
                 yield from _split_into_answers(request.id, batch, reencode)
                 cursor.passed(batch)
@@ -129,7 +140,8 @@ def changes_for(
                 yield EventsAnswer(request.id, sent_revision, True, [])
     finally:
         cursor.close()
-        revision_check.abandon()
+        if confirming_read is not None:
+            confirming_read.abandoned = True  # otherwise such reads would pile up while there is no leader
 
 
 def _interest_of(request: WatchRequest, only: Callable[[Hashable], bool] | None) -> Interest:
@@ -137,29 +149,6 @@ def _interest_of(request: WatchRequest, only: Callable[[Hashable], bool] | None)
     if keys is not None and request.prefix is not None:
         raise ValueError("watch a key or a prefix, not both")
     return Interest(keys, request.prefix, only=only)
-
-
-class _RevisionCheck:
-    """Finds out whether a client has a higher revision than the cluster, and so has it from somewhere else."""
-
-    def __init__(self, node: DictCopy, revision: int, wake: Callable[[], None]) -> None:
-        self.lower_revision: int | None = None
-        """The cluster's revision, if it has turned out to be lower than the client's. `wake` is then called."""
-        self._read: Read | None = None
-
-        def is_client_ahead() -> bool:
-            return revision > node.machine.revision
-
-        def on_client_ahead() -> None:
-            self.lower_revision = node.machine.revision
-            wake()
-
-        if is_client_ahead():  # this node may just be lagging behind, so ask the leader
-            self._read = confirm(node.reads, is_client_ahead, on_client_ahead)
-
-    def abandon(self) -> None:
-        if self._read is not None:
-            self._read.abandoned = True  # otherwise such reads would pile up while there is no leader
 
 
 def _split_into_answers(request_id: int, batch: Found, reencode: Reencode) -> Generator[EventsAnswer]:

@@ -171,7 +171,9 @@ class _Lifetime:
                 if self._may_stop(users):
                     break
             elif users:
-                self._release_closing_programs()
+                # The node stays for other programs, so those that are closing need not wait for this process to exit.
+                while self._closing_programs:
+                    self._closing_programs.pop().close()
             elif clock() >= idle_deadline:
                 break
         runner.close()
@@ -180,11 +182,6 @@ class _Lifetime:
         """Whether the wait after a stop signal is over. The process waits only for programs in its own control group.
         Those in other groups start a new node process when this one exits."""
         return clock() >= self._stop_by or _control_group("self") not in map(_control_group, users)
-
-    def _release_closing_programs(self) -> None:
-        """Let `close` return in the programs that wait for this process to exit, because it stays for others."""
-        while self._closing_programs:
-            self._closing_programs.pop().close()
 
 
 def _give_way(runner: NodeRunner, sock: socket.socket) -> None:
