@@ -469,7 +469,7 @@ class Follower:
     def on_commit_to(self, peer: Peer, message: CommitTo) -> None:
         """Handle a new commit index, if it comes from the leader of the current term."""
         state = self._state
-        if message.term == state.term and peer.address == state.leader and not state.is_leader:
+        if message.term == state.term and peer.address == state.leader:
             self._commit_to(message.commit_index)
 
     def _commit_to(self, commit_index: int) -> None:

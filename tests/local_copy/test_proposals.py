@@ -845,10 +845,15 @@ def test_a_detached_write_is_forgotten_once_it_is_answered(p: Process) -> None:
 # -- errors -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("awaits_resending", [False, True])
 @pytest.mark.parametrize("failure", [ClosedError, StorageError])
-def test_a_node_that_stops_tells_which_writes_may_be_applied(p: Process, failure: type[ReplidictError]) -> None:
+def test_a_node_that_stops_tells_which_writes_may_be_applied(
+    p: Process, failure: type[ReplidictError], awaits_resending: bool
+) -> None:
     """When the node stops, writes in flight raise `OutcomeUnknown`. Queued and later writes get the node's error."""
-    (sent,), _ = p.send_batches(1)
+    (sent,), commands = p.send_batches(1)
+    if awaits_resending:
+        p.install_snapshot(*commands)
     queued = p.count()
     p.proposals.stop(failure("the node has stopped"))
     assert outcomes(queued) == [failure]

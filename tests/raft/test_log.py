@@ -395,9 +395,11 @@ def test_a_command_too_large_for_a_message_is_not_appended() -> None:
 
 
 def test_an_acknowledgement_waits_for_the_disk() -> None:
-    """A follower's answer is held back until the entries are stored (figure 2)."""
+    """A follower's answer is held back until the entries are stored (figure 2). So is its answer to a heartbeat that
+    follows them, which acknowledges them too."""
     with a_node("1", term=1) as a:
         a.follower.on_append_entries(a.peer("b"), appended(1, "11", 1))
+        a.follower.on_append_entries(a.peer("b"), appended(1, "11", 2))
         assert a.sent_to("b") == []
         a.outbox.commit_and_send()
         assert [reply.match_index for reply in a.sent_to("b")] == [2]

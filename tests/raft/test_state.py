@@ -101,6 +101,15 @@ def test_the_id_in_the_configuration_counts_before_the_one_that_was_first_seen(a
 # -- votes and disks --------------------------------------------------------------------------------------------------
 
 
+def test_an_uncommitted_configuration_is_in_force_after_a_restart() -> None:
+    """A node uses the last configuration in its log, even if it never heard of the commit (4.1)."""
+    with a_node("1", committed=1) as a:
+        changed = replace(a.state.members, voters=frozenset({"a:1", "b:1"}))
+        a.log.extend([Entry(2, 1, cmd.encode(changed.configuration()))])
+        a.state.store.commit(1)
+        assert Parts(a.state.store).state.members.voters == changed.voters
+
+
 def test_a_learner_stands_for_election_once_its_promotion_is_in_its_log() -> None:
     """A learner stands for election as soon as its log has the entry that promotes it. It doesn't wait for the commit,
     because its log may be the only one that can win (4.1)."""

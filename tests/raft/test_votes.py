@@ -124,6 +124,14 @@ def test_votes_are_counted(replies: list[tuple[str, int, bool]], role: Role) -> 
         assert (a.state.role, a.terms) == (role, "116" if role is Role.LEADER else "11")
 
 
+def test_a_late_pre_vote_is_not_a_vote() -> None:
+    """A pre-vote promises nothing: the voter may give its real vote in that term to another node."""
+    with a_node("11", term=5) as a:
+        a.elections._become_candidate(transfer=False)
+        a.receive(a.elections.on_vote_reply, "b", VoteReply(term=5, granted=True, pre=True, asked=6))
+        assert a.state.role is Role.CANDIDATE
+
+
 @pytest.mark.parametrize("has_won", [False, True])
 def test_a_node_that_steps_down_keeps_its_vote(has_won: bool) -> None:
     """A candidate or leader has voted for itself. As a follower in the same term, it votes for no other node."""
