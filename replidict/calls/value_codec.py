@@ -58,16 +58,17 @@ class ValueCodec:
         keep_unknown: bool | None = None,
         reads: RecentReads | None = None,
     ) -> None:
-        """Without a type, `exact` and `keep_unknown` are only passed on to the views of this view."""
+        """This class ignores `exact` and `keep_unknown`, except that `for_view` passes them on to a `TypedCodec`."""
         self.codec = codec
         self._options = options
         self._exact = exact
         self._keep_unknown = keep_unknown
         self._reads = reads or RecentReads()
         self.keeps_unknown = False
-        """Whether a write must store the result of `over`, and only if the key is still unchanged."""
+        """Whether a write must keep the fields of the stored value that the type doesn't know. It then stores the
+        result of `over`, provided that the key hasn't changed meanwhile."""
         self.warns_of_unknown = False
-        """Whether a write should call `over` for its warning. The copy may be stale for that."""
+        """Whether a write should warn if it drops such fields. `over` checks that, and may use a stale value."""
         self.is_faithful = isinstance(codec, FaithfulCodec)
         """Whether the state machine understands the encoded values, so that it can compare and increment them."""
         self.decode: Callable[[object, bytes], Any] = partial(value_of, codec.decode)

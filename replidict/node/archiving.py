@@ -44,7 +44,8 @@ from replidict.storage.archive.upload import Uploader
 
 logger = Logger(__name__)
 
-TICK = 0.02, 1.0  # the shortest and the longest interval at which the node is polled, in seconds
+SHORTEST_TICK = 0.02  # the shortest interval at which the node is polled, in seconds
+LONGEST_TICK = 1.0
 RETRY_AFTER = 1.0  # the shortest pause after a failure, in seconds
 LATE_AFTER = 3.0  # a lag of two intervals and this many seconds is logged
 PENDING_MAX = 1000  # during a long outage, further changes are merged into the last pending one
@@ -83,8 +84,8 @@ class Archiving(HelperThread):
         self._new_uploader = new_uploader
         options = node.engine.state.options
         self._interval = options.archive_interval
-        self._tick = min(max(self._interval / 4, TICK[0]), TICK[1])
-        self._announcement_ttl = 3 * TICK[1] + 4 * options.election_timeout  # how long a peer's `Archived` is valid
+        self._tick = min(max(self._interval / 4, SHORTEST_TICK), LONGEST_TICK)
+        self._announcement_ttl = 3 * LONGEST_TICK + 4 * options.election_timeout  # of a peer's `Archived`
         self._log_throttle = LogThrottle(node.engine.address)
         self._wakeups: SimpleQueue[None] = SimpleQueue()
         self._new_worker()
@@ -256,7 +257,7 @@ class Archiving(HelperThread):
             self._jobs.put(None)
             if self._finished is not None:
                 self._finished.set()
-        self._worker.join(None if self._job is None else TICK[0])
+        self._worker.join(None if self._job is None else SHORTEST_TICK)
 
     def _step(self) -> None:
         """Collect the outcome of the last job, and start the next one if it is due."""
@@ -330,7 +331,7 @@ class Archiving(HelperThread):
         if not has_new_gap:
             self._fill_at = inf
             return None
-        self._fill_at = min(self._fill_at, now + node_state.rank * TICK[1])  # the members try one after the other
+        self._fill_at = min(self._fill_at, now + node_state.rank * LONGEST_TICK)  # the members take turns
         if now < self._fill_at:
             return None
         self._fill_at = now + max(self._interval, RETRY_AFTER)

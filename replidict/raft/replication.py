@@ -592,7 +592,10 @@ class Forwarding:
 
     def _without_operations(self, command: bytes) -> bytes:
         """Warn about an oversized command, and return an empty batch to take its place."""
-        why = f"refused a write of {len(command)} bytes: it is larger than this node's Options allow"
+        why = (
+            f"refused a write of {len(command)} bytes, because this node accepts at most {self._max_bytes}. Give all "
+            "nodes and programs the same `max_value_bytes`"
+        )
         self._state.warn("too large", why)
         return cmd.without_operations(command)
 

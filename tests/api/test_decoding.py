@@ -108,7 +108,10 @@ def test_the_rest_can_be_read(d: Dict) -> None:
     """If one value can't be decoded, iteration, `in`, `len` and the other values still work, and `repr` raises
     nothing."""
     assert (d["first"], d["last"]) == (1, 3) and list(d) == ["first", "k", "last"] and len(d) == 3 and "k" in d
-    for shown in map(repr, [d.items(), d.values(), *[d] * copy_of(d).copies("")]):
+    printable = [d.items(), d.values()]
+    if copy_of(d).copies(""):  # only a dict with a full copy shows its values
+        printable.append(d)
+    for shown in map(repr, printable):
         assert "can't be decoded" in shown and "3" in shown
 
 

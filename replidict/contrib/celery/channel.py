@@ -193,7 +193,7 @@ class ReplidictChannel(virtual.Channel):
             self._cluster.call(partial(forget_reply_queue, self._cluster, queue))
         if self._is_broadcast(exchange):
             self._unused_arguments.pop(queue, None)  # broadcasts are not stored, so they need no expiry and no limit
-            self._listen(queue)
+            self._update_listeners(queue)
         else:
             self._store_binding(queue, exchange, routing_key, arguments)
 
@@ -221,7 +221,7 @@ class ReplidictChannel(virtual.Channel):
         routing_key = routing_key or ""
         self.state.binding_delete(queue, exchange, routing_key)
         if self._is_broadcast(exchange):
-            self._listen(queue)
+            self._update_listeners(queue)
         else:
             self._cluster.call(
                 lambda d: d.delete(self._cluster.folder("routes", "bindings", exchange, queue) + routing_key)
@@ -251,7 +251,7 @@ class ReplidictChannel(virtual.Channel):
         """False for a queue that only receives broadcasts."""
         return {self._is_broadcast(each.exchange) for each in self.state.queue_bindings(queue)} != {True}
 
-    def _listen(self, queue: str) -> None:
+    def _update_listeners(self, queue: str) -> None:
         """Open a listener for each broadcast exchange and pattern that a queue is bound to, and close its other
         ones."""
         # A fanout exchange ignores a plain routing key, so that becomes "#", which matches everything.
@@ -379,7 +379,7 @@ class ReplidictChannel(virtual.Channel):
     def basic_consume(self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **kwargs: Any) -> None:
         self._warn_of_arguments(queue)
         warn_of_unused("the consumer argument", kwargs.get("arguments") or ())
-        self._listen(queue)
+        self._update_listeners(queue)
         if self._has_jobs(queue):
             if queue == self._declared_for_replies:
                 self.reply_queues.add(self._prefix(queue))

@@ -388,13 +388,13 @@ class TokenFeed(EffectFeed):
         return not isinstance(feed, TokenFeed) or feed._token.id != self._token.id
 
     def _owns_session(self, batch: cmd.Batch) -> bool:
-        """Whether a batch's session belongs to this token. If this node is behind, the process sends the batch again
-        after its first update."""
+        """Whether a batch's session belongs to this token. If not, the batch is refused with `NO_SESSION`, unless this
+        node is behind: then the process sends it again after its first update."""
         machine = self._machine
         owner = machine.coordination.tokens.owners.get(batch.session)
         if batch.session in machine.sessions and owner == self._token.id:
             return True
-        if batch.session <= machine.applied_index:
+        if batch.session <= machine.applied_index:  # a session is numbered by the log entry that opened it
             self._outcomes.append(fx.BatchOutcome(batch.session, batch.sequence, Refusal.NO_SESSION.name))
             self._notify()
         return False

@@ -163,10 +163,11 @@ def test_a_certificate_may_be_for_a_pattern(known_hosts):
     assert outcome(known_hosts, "@cert-authority * {authority}", [KEY, Certified(host=b"127.0.*")]) == "known"
 
 
-def test_a_listed_key_is_preferred_to_the_certificate_of_another(known_hosts):
-    """Otherwise it wouldn't help to add the key, as the error advises."""
+def test_a_listed_key_is_preferred_to_the_certificate_of_another_host(known_hosts):
+    """A server that offers two keys and a certificate for another host is accepted if one of the keys is listed.
+    Otherwise it wouldn't help to add the key, as the error advises."""
     lines = "@cert-authority * {authority}\n{name} {second}"
-    assert outcome(known_hosts, lines, [KEY, SECOND, Certified(host=b"else")]) == "known"
+    assert outcome(known_hosts, lines, keys=[KEY, SECOND, Certified(host=b"else")]) == "known"
 
 
 @pytest.mark.parametrize(("revoked", "expected"), [("other", "known"), ("key", "revoked"), ("authority", "revoked")])
