@@ -418,7 +418,8 @@ def follower_far_behind(root: Path) -> Iterator[tuple[Dict, Callable[[], None]]]
     node and checks that it catches up."""
     addresses = free_addresses(3)
     content = dict.fromkeys(range(20), "x" * 200)
-    options = Options(election_timeout=2.0, log_retain=2, scrub_bytes_per_second=0)
+    # The scrubber and automatic snapshots are off, because they would read the database too.
+    options = Options(election_timeout=2.0, log_retain=2, scrub_bytes_per_second=0, snapshot_retain=0)
     with ExitStack() as stack:
 
         def start(number: int) -> Dict:
