@@ -143,7 +143,7 @@ def test_a_read_asks_again_if_the_term_changes(copy: Copy) -> None:
     assert copy.step(last_applied=7) == reads
 
 
-def test_an_index_that_arrives_after_its_term_has_ended_is_not_used(copy: Copy) -> None:
+def test_an_index_that_arrives_after_its_term_is_not_used(copy: Copy) -> None:
     """The old leader's answer may arrive just after the news of a new term, and the new leader's log may never reach
     that index. So its read asks again, and so do the reads that had their index already.
     """
@@ -151,11 +151,13 @@ def test_an_index_that_arrives_after_its_term_has_ended_is_not_used(copy: Copy) 
     late = copy.submit()
     copy.step()
     copy.state.term = 2
-    copy.requests[1](9)
-    assert copy.step(last_applied=6) == []
-    (answer,) = copy.requests[2:]
+    copy.step()  # `earlier` asks again
+    copy.requests[1](9)  # the old leader answers `late`
+    copy.requests[2](7)  # the new leader answers `earlier`
+    assert copy.step(last_applied=7) == [earlier]
+    (answer,) = copy.requests[3:]
     answer(7)
-    assert set(copy.step(last_applied=7)) == {earlier, late}
+    assert copy.step() == [late]
 
 
 def test_only_plain_reads_continue_once_the_expired_keys_are_hidden(copy: Copy) -> None:

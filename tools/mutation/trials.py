@@ -91,21 +91,27 @@ def survey(test: pytest.Item, mutants: list[Mutant]) -> Reach:
 
 
 def attempt(mutant: Mutant, tests: list[tuple[pytest.Item, Reach]], seconds: float) -> Result:
-    """Run tests with a mutant until one fails, or until they have used that much CPU time."""
+    """Run tests with a mutant until one fails, or until they have used that much CPU time. A test has only caught the
+    mutant if it fails again by itself, because a flaky test would hide a survivor."""
 
-    def work() -> Iterator[object]:
+    def work(chosen: list[tuple[pytest.Item, Reach]]) -> Iterator[object]:
         mutant.source.apply(mutant)
-        for test, reach in tests:
+        for test, reach in chosen:
             if time.process_time() > seconds:
                 return
             yield test.nodeid
             run_or_exit(test, 2 + 4 * reach.seconds)
 
-    begun, have_all_passed = in_child(work) if tests else ([], True)
+    begun, have_all_passed = in_child(lambda: work(tests)) if tests else ([], True)
     if have_all_passed:
         return Result(set(begun))
     if not begun:
         raise RuntimeError(f"can't apply the mutant {mutant.name} to {mutant.place}")
+    failed = tests[len(begun) - 1]
+    _, has_passed_alone = in_child(lambda: work([failed]))
+    if has_passed_alone:
+        print(f"Flaky, because it failed only once with {mutant.name} in {mutant.place}: {begun[-1]}", flush=True)
+        return Result(set(begun))
     return Result(caught_by=begun[-1])
 
 
