@@ -653,6 +653,7 @@ class WriteAheadLog:
         self.forget_size()
         if not self.must_stay:
             share_range(self._database.fileno(), *_DATABASE_IN_USE, held=False)
+            share_range(self._index.fileno(), *_INDEX_IN_USE, held=False)  # SQLite 3.54 looks at this lock too
         if OPEN_FILES_STAY:
             self.close()
 
