@@ -27,7 +27,7 @@ from functools import partial
 from io import FileIO
 from math import inf
 from pathlib import Path
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 from replidict.errors import ignoring
 from replidict.runtime import nonblocking
@@ -176,7 +176,9 @@ def signal_self(number: int) -> None:
 
 def sqlite_uri(path: Path) -> str:
     """Return the URI with which SQLite opens a file. It takes no host, so a network share goes into the URI's path."""
-    return re.sub("^file://(?!/)", "file:////", path.absolute().as_uri())
+    # From Python 3.14 on, `Path.as_uri` would import `urllib.request` and `ssl`, which takes long.
+    quoted = quote(os.fsencode(path.absolute().as_posix()), safe="/:")
+    return f"file://{quoted}" if quoted.startswith("/") else f"file:///{quoted}"  # the latter begins with a drive
 
 
 def path_in_url(quoted: str) -> str:
