@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
@@ -425,6 +426,7 @@ def test_a_snapshot_that_fails_is_created_again_after_a_pause(
         create.side_effect = None
     else:
         (tmp_path / OUTGOING).write_bytes(b"")
+        a.snapshots._file.seek(0, os.SEEK_END)  # empties Python's read buffer, which may hold the whole file
         a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(first, offset=first.total_bytes - 1))
     assert "a:1: b:1 needs a snapshot" in caplog.text
     assert not (tmp_path / OUTGOING).exists()
