@@ -2,8 +2,8 @@
 
     python -m tools.mutation [FILE ...]
 
-A mutant is caught if a test fails or hangs twice, and survives if all pass. If its time is up first, it is undecided.
-The command prints the mutants that are neither caught nor explained in `survivors.toml`, and fails if there are any.
+A mutant is caught if a test fails or hangs, and survives if all pass. If its time is up first, it is undecided. The
+command prints the mutants that are neither caught nor explained in `survivors.toml`, and fails if there are any.
 
 Each run continues the last one: it gives the mutants that it would print more time, and tries new tests on them. A
 test that has changed only counts as new under a new name. Delete `.mutation` to start afresh.
@@ -175,9 +175,8 @@ class MutationRun:
                 candidates = {test for test, reach in self.reaches.items() if reach.may_catch(mutant)}
                 passed = candidates & self.result(mutant).passed
                 verdict = "survived" if passed == candidates else "undecided"
-                print(
-                    f"{mutant.name}  # line {mutant.node.lineno}: {verdict}, {len(passed)} of {len(candidates)} tests"
-                )
+                line = mutant.change.probed.lineno
+                print(f"{mutant.name}  # line {line}: {verdict}, {len(passed)} of {len(candidates)} tests")
         needed = {(mutant.place, name) for mutant in uncaught for name in (mutant.name, "*")}
         for place, reasons in REASONS.items():
             for name in reasons:

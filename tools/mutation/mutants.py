@@ -49,6 +49,11 @@ def changes(node: ast.AST) -> Iterator[Change]:
                 is_default = isinstance(operand, ast.Constant)
                 when = (False, True) if is_default else (isinstance(operator, ast.Or),)
                 yield Change(f"without {quoted(operand)}", rest, operand, when)
+        case ast.comprehension(target, iterable, filters, is_async):
+            for condition in filters:
+                others = [each for each in filters if each is not condition]
+                unfiltered = ast.comprehension(target, iterable, others, is_async)
+                yield Change(f"no filter {quoted(condition)}", unfiltered, condition, when=(False,))
         case ast.Compare(left, operators, comparators):
             for position, old in enumerate(operators):
                 if other := OTHER_EDGE.get(type(old)):
@@ -61,7 +66,7 @@ def changes(node: ast.AST) -> Iterator[Change]:
                 yield Change(f"{function} is {quoted(argument)}", argument, node)
         case ast.Assign([ast.Name() | ast.Tuple()]) | ast.AugAssign(ast.Name()):
             pass  # without a local variable, most functions only crash
-        case ast.Assign() | ast.AugAssign() | ast.Expr(ast.Call()):
+        case ast.Assign() | ast.AugAssign() | ast.Delete() | ast.Expr(ast.Call()):
             yield Change(f"delete {quoted(node)}", ast.If(ast.Constant(False), [node], []), node)
 
 
@@ -83,6 +88,8 @@ class Mutant:
     name: str
     node: ast.AST
     change: Change
+    code: str
+    """The function's source. If that changes, the mutant counts as a new one."""
 
     @cached_property
     def place(self) -> str:
@@ -90,7 +97,7 @@ class Mutant:
 
     @cached_property
     def key(self) -> int:
-        return zlib.crc32(f"{self.place} {self.name}".encode())
+        return zlib.crc32(f"{self.place} {self.name} {self.code}".encode())
 
 
 class Source:
@@ -114,12 +121,13 @@ class Source:
     def _find_mutants(self) -> Iterator[Mutant]:
         seen = Counter[tuple[str, str]]()
         for function, tree in self._functions():
+            code = ast.unparse(tree)
             for node in nodes_with_effect(tree):
                 for change in changes(node):
                     seen[function, change.words] += 1
                     count = seen[function, change.words]
                     name = change.words if count == 1 else f"{change.words} #{count}"
-                    yield Mutant(self, function, name, node, change)
+                    yield Mutant(self, function, name, node, change, code)
 
     def apply(self, mutant: Mutant) -> None:
         """Put a mutant into this process, for good."""

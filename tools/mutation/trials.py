@@ -91,11 +91,14 @@ def survey(test: pytest.Item, mutants: list[Mutant]) -> Reach:
 
 
 def attempt(mutant: Mutant, tests: list[tuple[pytest.Item, Reach]], seconds: float) -> Result:
-    """Run tests with a mutant until one fails, or until they have used that much CPU time. A test has only caught the
-    mutant if it fails again by itself, because a flaky test would hide a survivor."""
+    """Run tests with a mutant until one fails, or until they have used that much CPU time.
 
-    def work(chosen: list[tuple[pytest.Item, Reach]]) -> Iterator[object]:
-        mutant.source.apply(mutant)
+    A flaky or broken test would hide survivors. So it must fail again by itself, and pass without the mutant.
+    """
+
+    def work(chosen: list[tuple[pytest.Item, Reach]], *, is_mutated: bool = True) -> Iterator[object]:
+        if is_mutated:
+            mutant.source.apply(mutant)
         for test, reach in chosen:
             if time.process_time() > seconds:
                 return
@@ -108,9 +111,10 @@ def attempt(mutant: Mutant, tests: list[tuple[pytest.Item, Reach]], seconds: flo
     if not begun:
         raise RuntimeError(f"can't apply the mutant {mutant.name} to {mutant.place}")
     failed = tests[len(begun) - 1]
-    _, has_passed_alone = in_child(lambda: work([failed]))
-    if has_passed_alone:
-        print(f"Flaky, because it failed only once with {mutant.name} in {mutant.place}: {begun[-1]}", flush=True)
+    _, passes_with_mutant = in_child(lambda: work([failed]))
+    _, passes_without_mutant = in_child(lambda: work([failed], is_mutated=False))
+    if passes_with_mutant or not passes_without_mutant:
+        print(f"Flaky or broken, so it doesn't count for {mutant.name} in {mutant.place}: {begun[-1]}", flush=True)
         return Result(set(begun))
     return Result(caught_by=begun[-1])
 
