@@ -60,6 +60,18 @@ def test_what_a_node_learns_about_its_peers_survives_a_crash(tmp_path: Path) -> 
     assert_survives_a_crash(node)
 
 
+def test_a_removed_member_is_forgotten(tmp_path: Path) -> None:
+    """The address and the acknowledgement of a removed member are dropped, and those of the others stay."""
+    with closing(node_a(tmp_path, member_of(Members(0, ["a", "b", "c"], [], IDS)))) as node:
+        member = node.store.member
+        for name in "bc":
+            member.set_address(IDS[name], name)
+            member.set_acknowledged(IDS[name], Acknowledged(7, name))
+        member.set_members(Members(1, ["a", "b"], [], {"a": IDS["a"], "b": IDS["b"]}))
+        assert member.pins.addresses == {"id of b": "b"}
+        assert member.pins.acknowledged == {"id of b": Acknowledged(7, "b")}
+
+
 def test_the_first_id_of_a_peer_stays_pinned(tmp_path: Path) -> None:
     """A peer that comes back with another id has lost its disk, so its new id doesn't replace the pinned one. Only the
     roster replaces a pin, and only that of a founder whose id is not in the configuration."""
