@@ -27,6 +27,7 @@ from replidict.runtime import logging_thread
 from replidict.runtime.threads import OwnThread, Workers
 from tests.support.clusters import (
     KINDS,
+    MAIN_KINDS,
     QUICK,
     Dict,
     Opener,
@@ -86,7 +87,7 @@ def for_each_kind(codes: dict[str, str]) -> list[Any]:
     others run much of the same code, so there the pieces take turns."""
     return [
         *(pytest.param("own", [code], id=name) for name, code in codes.items()),
-        *(pytest.param(kind, list(codes.values()), id=kind) for kind in KINDS[1:]),
+        *(pytest.param(kind, list(codes.values()), id=kind) for kind in MAIN_KINDS[1:]),
     ]
 
 

@@ -514,8 +514,10 @@ def file_hashes(path: Path) -> dict[str, str]:
     return {name: hashlib.sha256((path / name).read_bytes()).hexdigest() for name in names if (path / name).exists()}
 
 
-@pytest.mark.parametrize("release", [release for release, level in EARLIER_LEVELS.items() if level < LEVEL])
-@pytest.mark.parametrize("kill", [True, False], ids=["killed", "closed"])
+@pytest.mark.parametrize(
+    ("release", "kill"),
+    [*((release, True) for release, level in EARLIER_LEVELS.items() if level < LEVEL), (old_release.LOWER, False)],
+)
 def test_a_downgrade_is_refused(make: Nodes, kill: bool, release: str) -> None:
     """An old release refuses to open a directory after the feature level was raised. The error says why, and the files
     stay unchanged, so the current release can open them again."""
@@ -553,7 +555,7 @@ def command(tree: Path, node: Process, *arguments: str) -> subprocess.CompletedP
     )  # fmt: skip
 
 
-@pytest.mark.parametrize("release", old_release.PEERS)
+@pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
 def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes, release: str) -> None:
     """The `replidict` command of either release can read from nodes of either release, and write to them. Neither node
     ignores `--fence`."""

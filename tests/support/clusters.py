@@ -49,8 +49,12 @@ def credentials() -> dict[str, Any]:
 KINDS = ["own", *(f"{kind}{copy}" for kind in ("attached", "connected") for copy in ("", "-part", "-none"))]
 """How a dict reaches its node, and what it copies."""
 
+MAIN_KINDS = ["own", "attached", "connected", "connected-part", "connected-none"]
+"""Each way to reach a node and each kind of copy, but not every combination. Attached and connected dicts share the
+code of their copies."""
+
 KINDS_BY_SPEED = [
-    kind if kind in ("own", "connected-part") else pytest.param(kind, marks=pytest.mark.slow) for kind in KINDS
+    kind if kind in ("own", "connected-part") else pytest.param(kind, marks=pytest.mark.slow) for kind in MAIN_KINDS
 ]
 """The parameters of a fixture whose tests expect the same of every kind of dict. `make test` runs the two that have
 least in common, and `make test-slow` the others. Tests of what can differ, such as closing, use `KINDS`."""
