@@ -43,7 +43,7 @@ from tests.support.wire import SECRET, security_arguments
 
 LONG = 60.0
 
-ONLY_POSIX = pytest.mark.skipif(sys.platform == "win32", reason="needs fork")
+ONLY_POSIX = pytest.mark.skipif(sys.platform == "win32", reason="needs fork, or removing open files")
 
 
 @contextmanager
@@ -242,7 +242,7 @@ def test_another_cluster_at_the_same_address(tmp_path, change):
 
 
 @pytest.mark.parametrize("writes", [0, 40], ids=["shorter log", "longer log"])
-@pytest.mark.parametrize("how", ["connect", "attach"])
+@pytest.mark.parametrize("how", ["connect", pytest.param("attach", marks=ONLY_POSIX)])
 def test_a_cluster_that_was_rolled_back(tmp_path, how, writes):
     """If a node comes back from an old copy of its directory, the process stops instead of mixing two histories."""
     path = tmp_path / "n"

@@ -12,6 +12,8 @@ from operator import methodcaller
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from replidict import ReplicatedDict
 from replidict.api.internals import let_attach
 from replidict.storage.directory import Directory, InUseError
@@ -46,7 +48,7 @@ class Worker:
     def kill(self) -> None:
         """Kill the process with SIGKILL, unless it has ended."""
         if is_alive(self.pid):
-            os.kill(self.pid, signal.SIGKILL)
+            psutil.Process(self.pid).kill()
         self._pool.shutdown()
 
     def close(self) -> None:
