@@ -33,13 +33,20 @@ def quoted(node: ast.AST) -> str:
     return f"`{ast.unparse(node)[:70]}`"
 
 
+def fixed_to(value: bool, condition: ast.expr) -> ast.expr:
+    """Return a condition that always has this value. It keeps a walrus, or any test would fail on the unbound name."""
+    if any(isinstance(node, ast.NamedExpr) for node in ast.walk(condition)):
+        return ast.BoolOp(ast.Or() if value else ast.And(), [condition, ast.Constant(value)])
+    return ast.Constant(value)
+
+
 def changes(node: ast.AST) -> Iterator[Change]:
     """Yield the mistakes that could be made at this node."""
     match node:
         case ast.If(test) | ast.IfExp(test):
             for word, value in ("never", False), ("always", True):
                 forced = copy.copy(node)
-                forced.test = ast.Constant(value)
+                forced.test = fixed_to(value, test)
                 yield Change(f"{word} {quoted(test)}", forced, test, when=(not value,))
         case ast.BoolOp(operator, operands):
             for operand in operands:
