@@ -222,6 +222,13 @@ def test_a_changed_interval_counts_from_the_last_run(beats):
     assert beats.after(19, beat) == [] and beats.after(1, beat) == ["job"]
 
 
+def test_a_record_that_was_set_to_none_is_replaced(beats):
+    """If an entry's record holds None, beat treats the entry as new, and sends it one interval later."""
+    beats.d["celery/shop/runs/job"] = None
+    beat = beats.start({"job": 60})
+    assert beats.after(59, beat) == [] and beats.after(1, beat) == ["job"]
+
+
 def test_the_record_of_a_removed_entry_expires_unless_it_comes_back(beats):
     """When an entry is removed from the schedule, its record gets a ttl. If the entry comes back, as can happen during
     a deployment, the ttl is removed, and the interval continues."""
