@@ -594,7 +594,7 @@ class Forwarding:
         """Warn about an oversized command, and return an empty batch to take its place."""
         why = (
             f"refused a write of {len(command)} bytes, because this node accepts at most {self._max_bytes}. Give all "
-            "nodes and programs the same `max_value_bytes`"
+            "nodes and programs the same `max_value_bytes`, `max_key_bytes` and `max_command_bytes`"
         )
         self._state.warn("too large", why)
         return cmd.without_operations(command)
