@@ -194,7 +194,8 @@ def _acquire(d: ReplicatedDict[Any, Any], named_lock: Lock, ttl: float, seconds:
 
 
 def _wait_for_recent_renewal(held: Held, ttl: float) -> None:
-    """Wait until the command would not be killed as soon as it has started, or until the lock is lost."""
+    """Wait until the lock has been renewed recently, or is lost. Without a recent renewal, the command might be killed
+    as soon as it has started."""
     while clock() > renewed_at(held) + START_BEFORE * ttl:
         if held.lost.wait(POLL_SECONDS):
             return

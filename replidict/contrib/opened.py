@@ -302,7 +302,7 @@ def _close_replaced(timer: threading.Timer) -> None:
 
 
 def _is_in_use(d: ReplicatedDict[str, Any]) -> bool:
-    users = (reference() for reference in in_use.keyrefs())  # `keyrefs` copies, so other threads may change `in_use`
+    users = (reference() for reference in in_use.keyrefs())  # a copy, because other threads may change `in_use`
     return any(user is not None and in_use.get(user) is d for user in users)
 
 

@@ -60,7 +60,7 @@ def parse_url(url: str) -> dict[str, Any]:
     parts = urlsplit(url.strip())
     if parts.netloc:
         host = re.split("[&=]", parts.netloc.rpartition("@")[2])[0]  # without any credentials
-        raise ValueError(f"replidict://{host}: this URL can't name a host there; {CHOICES}")
+        raise ValueError(f"replidict://{host}: a host can't follow the two slashes; {CHOICES}")
     settings: dict[str, Any] = {}
     for name, texts in parse_qs(parts.query, keep_blank_values=True).items():
         if adds_up(name, texts):

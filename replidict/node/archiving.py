@@ -85,7 +85,8 @@ class Archiving(HelperThread):
         options = node.engine.state.options
         self._interval = options.archive_interval
         self._tick = min(max(self._interval / 4, SHORTEST_TICK), LONGEST_TICK)
-        self._announcement_ttl = 3 * LONGEST_TICK + 4 * options.election_timeout  # of a peer's `Archived`
+        # How long a peer's `Archived` message is valid, in seconds.
+        self._announcement_ttl = 3 * LONGEST_TICK + 4 * options.election_timeout
         self._log_throttle = LogThrottle(node.engine.address)
         self._wakeups: SimpleQueue[None] = SimpleQueue()
         self._new_worker()
