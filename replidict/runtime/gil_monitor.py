@@ -210,11 +210,13 @@ def starvation_check(seconds: float) -> Callable[[], None]:
 
     A node's own thread would notice that too late, because it needs the GIL many times in each step.
     """
+    if not _wanted:  # as under gevent, which may have thousands of threads, or eventlet, whose threads have no id
+        return lambda: None
     wakes_at = clock() + seconds
     wakeups_before = count_wakeups()
     interval_before = sys.getswitchinterval()
     cpu_time_before = process_time()
-    times_before = thread_times() if _wanted else {}  # not under gevent, which may have thousands of threads
+    times_before = thread_times()
 
     def has_one_busy_thread() -> bool:
         cpu_times = [time - times_before.get(thread, 0.0) for thread, time in thread_times().items()]

@@ -252,6 +252,14 @@ def test_starvation_leaves_it_alone(tmp_path, monkeypatch, changes, own, option)
     assert changes == [own]  # only the test's own call
 
 
+def test_threads_are_not_examined_if_no_node_may_change_the_interval(monkeypatch):
+    """That is so under gevent, which may have thousands of threads, and under eventlet, whose threads lack an id."""
+    monkeypatch.setattr(gil_monitor, "thread_times", lambda: pytest.fail("the threads were examined"))
+    check = gil_monitor.starvation_check(-0.1)
+    monkeypatch.setattr(gil_monitor, "count_wakeups", lambda: 10**12)
+    check()
+
+
 @needs_linux("a count of a thread's wakeups")
 def test_a_long_native_call_is_not_taken_for_starvation(d, changes):
     """A long native call that holds the GIL does not trigger the very short switch interval for starvation."""
