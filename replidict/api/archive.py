@@ -233,7 +233,7 @@ def reverting(core: DictCore[Any, Any], past: Past) -> Reverting:
     """Prepare to make a view equal to an earlier state. Raises `TypeError` if `past` is something else, and
     `HistoryLost` if its time is ambiguous."""
     if not isinstance(past, Past):
-        raise TypeError(f"revert needs what Archive.at returns, not a {type(past).__name__}")
+        raise TypeError(f"revert needs what Archive.at returns, not an object of type {type(past).__name__}")
     state = past._state
     state.refuse_if_ambiguous()
 

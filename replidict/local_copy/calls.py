@@ -106,7 +106,7 @@ def still_expiring(seconds: float) -> ReadTimeout:
 
 def not_answered(copy: DictCopy, seconds: float) -> ReadTimeout:
     """Return the error for a plain read of keys that are not copied, if no node has answered in time."""
-    why = local_cause(copy, seconds) or f"check {copy.needed}"
+    why = local_cause(copy, seconds) or f"allow more time if the nodes are busy, or check {copy.needed}"
     return ReadTimeout(
         f"this process has no copy of the requested keys, and no node answered within {rounded(seconds)} s: {why}. "
         "Only the prefixes in copy= can be read without a node"

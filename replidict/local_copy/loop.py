@@ -173,7 +173,10 @@ class CopyThread(OwnThread):
                     self._step_until_stopped()
                 except FilesLostError as error:
                     self._copy.become_read_only(str(error))
-        except (StorageError, RemovedError, AccessDenied) as error:
+        except AccessDenied as error:
+            logger.error("%s has refused this program, so its dict has stopped: %s", consensus.address, error)
+            return error
+        except (StorageError, RemovedError) as error:
             failure = self._root_cause(error)
             logger.error("%s: this node has stopped: %s", consensus.address, failure)
             return failure

@@ -194,7 +194,7 @@ def refusal_in(result: str) -> ReplidictError:
         )
     if kind is DictFull:
         return kind(f"the dict is full, so this write was not applied: {why}. {MAKE_ROOM}")
-    if issubclass(kind, NotCommitted | TooLarge):
+    if issubclass(kind, NotCommitted | TooLarge) or name in ("OtherKind", "OtherEntries"):
         return kind(f"{why}: this write changed nothing")
     return ReplidictError(f"this write could not be performed, and changed nothing: {result}")
 

@@ -80,7 +80,7 @@ def is_provisional(directory: Path) -> bool:
 
 def in_use(directory: Path) -> InUseError:
     """Return the error for a directory that is already locked."""
-    share = ", or pass share=True wherever the directory is opened"
+    share = ". If several programs need the dict at once, pass share=True in each of them"
     if any(each.holds(directory) for reference in _locks.keyrefs() if (each := reference()) is not None):
         return InUseError(
             f"{directory} is in use by another ReplicatedDict of this process, perhaps from an earlier run of a "

@@ -249,7 +249,10 @@ def _check_form(db: sqlite3.Connection, path: Path, file_format: int) -> dict[st
     """Check that a file is an intact snapshot of a known format, and return its metadata."""
     (application_id,) = db.execute("PRAGMA application_id").fetchone()
     if application_id != schema.APPLICATION_ID:
-        raise StorageError(f"{path}: not a snapshot: it is empty, or a SQLite file of another program")
+        raise StorageError(
+            f"{path}: not a snapshot: it is empty, a SQLite file of another program, or an export. To load an export, "
+            "use `replidict import`"
+        )
     if db.execute("SELECT count(*) FROM sqlite_schema WHERE name = 'log'").fetchone()[0]:
         raise StorageError(
             f"{path}: not a backup, but the file that a node works with: open the node's directory, or make a new "

@@ -485,7 +485,10 @@ class WireSession:
         self.heard = True
         # The first byte is 0 in a handshake frame, and 20 to 23 in a TLS record.
         if first_byte != 0 and not 20 <= first_byte <= 23:
-            raise WireError("protocol", "the peer is not a replidict node: it speaks another protocol")
+            raise WireError(
+                "protocol",
+                "the peer speaks another protocol: perhaps a node's own port and its HTTP port were mixed up",
+            )
         if self._security.mode == "tls" and self._called is None:
             if first_byte != 0:  # otherwise `_check_mode` decides
                 self._begin_tls(self._security.server)

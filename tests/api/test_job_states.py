@@ -199,7 +199,7 @@ def test_a_destroyed_queue_or_stream_leaves_nothing_behind(d):
             audit.append(number, t)
     jobs.get().fail("no")
     running = jobs.get()
-    with pytest.raises(ReplidictError, match="are a queue, not a stream"):
+    with pytest.raises(ReplidictError, match=r"^the keys under .* are a queue, not a stream"):
         d.stream("q/").destroy()
     with d.watch(prefix="q/") as changes:
         jobs.destroy()

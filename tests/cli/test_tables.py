@@ -302,6 +302,12 @@ def test_a_store_of_pickles_is_refused_with_the_way_to_copy_it(node):
     assert not node.snapshot(linearizable=True)
 
 
+def test_a_backup_is_refused_with_the_way_to_restore_it(node):
+    """`import` doesn't offer the tables of a backup, whose rows would be useless as values."""
+    node.backup("backup.db")
+    assert "use `replidict restore`" in run(node, "import", "backup.db").stderr
+
+
 def test_a_sqlite_table_keeps_its_types_and_its_names(node):
     """`import --table` keeps SQLite's value types, and never treats a table or column name as SQL. With `--prefix`, an
     integer key becomes a string."""

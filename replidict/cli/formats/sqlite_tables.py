@@ -21,6 +21,7 @@ from replidict.errors import ReplidictError, brief
 from replidict.messages import client_messages as msg
 from replidict.runtime.operating_system import sqlite_uri, sync
 from replidict.storage.atomic_files import new_database, new_file
+from replidict.storage.schema import APPLICATION_ID
 from replidict.storage.write_ahead_log import immutable_uri
 
 if TYPE_CHECKING:
@@ -99,6 +100,8 @@ class SourceTable:
         if name is None and _has_exported_columns(db, TABLE):
             name = TABLE
         if name is None:
+            if db.execute("PRAGMA application_id").fetchone()[0] == APPLICATION_ID:
+                raise InvalidFile("this is a backup or a node's own file, not an export: use `replidict restore`")
             for table in db.table_names():
                 with suppress(sqlite3.OperationalError):  # a virtual table, whose module is missing
                     _refuse_pickles(db, table)

@@ -664,11 +664,16 @@ def another_address(path: Path, owner: str, address: str, alone: bool) -> ValueE
             f"address and without peers=, and start each other node with join={address}. {_SECOND_CLUSTER_ADVICE}. "
             f"The command is: replidict recover {path} --address {address}"
         )
+    if address == NO_NETWORK:
+        return ValueError(
+            f"{path} belongs to the node {owner}, not to {address}, a dict without an address: open it with "
+            f"address={owner!r}, or give this dict another directory"
+        )
     text = (
         f"{path} belongs to the node {owner}, not to {address}: open it under its own address, or give this node "
         "another directory"
     )
-    if address != NO_NETWORK and alone:
+    if alone:
         text += f", or move it to the new one: replidict recover {path} --address {address}"
     elif NO_NETWORK not in (owner, address):
         text += ". Only a node with discover= can take its directory to a new address"
