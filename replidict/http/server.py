@@ -347,5 +347,5 @@ def _hand_over(d: ReplicatedDict[Any, Any]) -> list[tuple[int, str]]:
     try:
         d.transfer_leadership(timeout=HAND_OVER_SECONDS)
     except ReplidictError as error:
-        return [(logging.WARNING, f"stopping although no other node has taken over: {error}")]
+        return [(logging.WARNING, f"stopping without a confirmed handover of leadership: {error}")]
     return [(logging.INFO, f"{d.status().leader} leads now")]

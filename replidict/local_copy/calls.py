@@ -92,7 +92,7 @@ def not_current(copy: DictCopy, seconds: float) -> ReadTimeout:
     who = "leader" if _is_newcomer(copy) else "majority of the cluster"
     return ReadTimeout(
         f"no {who} confirmed within {rounded(seconds)} s that this node is up to date: check "
-        f"{copy.needed}. Until then, only plain reads of this node's own copy work"
+        f"{copy.needed}. Until then, only plain reads of this process's own copy work"
     )
 
 
@@ -100,7 +100,7 @@ def still_expiring(seconds: float) -> ReadTimeout:
     """Return the error for a read that was confirmed, but has waited too long for overdue keys to be removed."""
     return ReadTimeout(
         f"so many keys or leases have expired at once that they were not all removed within {rounded(seconds)} s: try "
-        "again, allow more time, or read this node's own copy"
+        "again, allow more time, or read this process's own copy"
     )
 
 
@@ -166,7 +166,7 @@ def _not_sent(copy: DictCopy, write: Write, seconds: float) -> NotCommitted:
             f"this write was not sent within {rounded(seconds)} s, so it is not applied and never will be: it "
             f"waited behind earlier writes. Unless the cluster or the network is overloaded, check {copy.needed}"
         )
-    log_advice = "" if copy.status().waiting_for else ", and look in this node's log for refused connections"
+    log_advice = "" if copy.status().waiting_for else ", and look in the nodes' logs for refused connections"
     return NotCommitted(
         f"no leader could be reached within {rounded(seconds)} s, so this write was not sent to anyone: it is not "
         f"applied and never will be. Check {copy.needed}{log_advice}"

@@ -173,16 +173,13 @@ class CopyThread(OwnThread):
                     self._step_until_stopped()
                 except FilesLostError as error:
                     self._copy.become_read_only(str(error))
-        except AccessDenied as error:
-            logger.error("%s has refused this program, so its dict has stopped: %s", consensus.address, error)
-            return error
-        except (StorageError, RemovedError) as error:
+        except (StorageError, RemovedError, AccessDenied) as error:
             failure = self._root_cause(error)
-            logger.error("%s: this node has stopped: %s", consensus.address, failure)
+            logger.error("%s: this dict has stopped: %s", consensus.address, failure)
             return failure
         except BaseException as error:
             if not self._abandoned:
-                logger.exception("%s: this node has stopped because of an internal error", consensus.address)
+                logger.exception("%s: this dict has stopped because of an internal error", consensus.address)
             return _internal_error(error)
         return ClosedError("this ReplicatedDict is closed: open another one")
 

@@ -232,8 +232,8 @@ def _too_large(size: int) -> str:
     """Return the message of `ValueTooLarge` for a command of `size` bytes that the node has rejected."""
     return (
         f"this write was not applied: it was sent in a command of {size} bytes, which is more than the node accepts. "
-        "Write less at once, or use the same Options(max_value_bytes=..., max_command_bytes=...) in all nodes and "
-        "programs"
+        "Write less at once, or use the same Options(max_value_bytes=..., max_key_bytes=..., max_command_bytes=...) "
+        "in all nodes and programs"
     )
 
 

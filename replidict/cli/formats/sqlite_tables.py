@@ -101,7 +101,10 @@ class SourceTable:
             name = TABLE
         if name is None:
             if db.execute("PRAGMA application_id").fetchone()[0] == APPLICATION_ID:
-                raise InvalidFile("this is a backup or a node's own file, not an export: use `replidict restore`")
+                raise InvalidFile(
+                    "this is a backup or a node's own file, not an export: use `replidict restore` with the backup, or "
+                    "with the node's directory"
+                )
             for table in db.table_names():
                 with suppress(sqlite3.OperationalError):  # a virtual table, whose module is missing
                     _refuse_pickles(db, table)

@@ -666,8 +666,8 @@ def another_address(path: Path, owner: str, address: str, alone: bool) -> ValueE
         )
     if address == NO_NETWORK:
         return ValueError(
-            f"{path} belongs to the node {owner}, not to {address}, a dict without an address: open it with "
-            f"address={owner!r}, or give this dict another directory"
+            f"{path} belongs to the node {owner}, not to {address}, which is the name of a dict without an address. "
+            f"Open it with address={owner!r}, or give this dict another directory"
         )
     text = (
         f"{path} belongs to the node {owner}, not to {address}: open it under its own address, or give this node "
@@ -675,7 +675,7 @@ def another_address(path: Path, owner: str, address: str, alone: bool) -> ValueE
     )
     if alone:
         text += f", or move it to the new one: replidict recover {path} --address {address}"
-    elif NO_NETWORK not in (owner, address):
+    else:
         text += ". Only a node with discover= can take its directory to a new address"
     return ValueError(text)
 
