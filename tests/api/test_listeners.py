@@ -252,7 +252,7 @@ def test_a_forked_child_gets_no_calls(tmp_path):
         assert events.next() == [("set", "a", 1, None)]
 
 
-def test_likely_slips_are_explained(d):
+def test_likely_mistakes_are_explained(d):
     """`on_change` explains common mistakes: swapped arguments, a callback with the wrong parameters, a coroutine
     function on a blocking dict, and a prefix that is passed as a key."""
     with pytest.raises(ValueError, match="needs a function, not 'key'"):

@@ -680,22 +680,22 @@ MISTAKES: dict[str, tuple[Callable[[T], object], Callable[[Dict], object]]] = {
     "range": (lambda t: t.scan("a"), lambda d: d.increment("a")),
     "whole": (len, lambda d: d.increment("a")),
 }
-"""What a body reads through its transaction, and how it then adds 1 to "a" by a slip."""
+"""What a body reads through its transaction, and how it then adds 1 to "a" by mistake."""
 
 
 @pytest.mark.parametrize("face", ["threads", "coroutines"])
 def test_a_body_that_conflicts_with_itself_is_warned_once_and_runs_again(d, face):
     """If a body reads a key through its transaction and then changes it directly on the dict, it conflicts with itself.
     `transact` warns once and still retries, because programs do this on purpose to test their retries."""
-    for read, slip in MISTAKES.values():
+    for read, mistake in MISTAKES.values():
         d["a"] = 0
         runs = []
 
-        def body(t, read=read, slip=slip, runs=runs):
+        def body(t, read=read, mistake=mistake, runs=runs):
             runs.append(read(t))
-            # `slip` increments "a" directly. Do so often enough that the transaction also takes its lock.
+            # `mistake` increments "a" directly. Do so often enough that the transaction also takes its lock.
             if len(runs) <= LOSSES + 1:
-                slip(d)
+                mistake(d)
             t["b"] = "committed"
 
         with pytest.warns(UserWarning, match="conflicts with itself, because its body read 'a'") as warned:
@@ -703,7 +703,7 @@ def test_a_body_that_conflicts_with_itself_is_warned_once_and_runs_again(d, face
         assert d == {"a": LOSSES + 1, "b": "committed"} and len(warned) == 1
 
 
-def test_no_error_denies_the_writes_of_a_slip(replidict_dict):
+def test_no_error_denies_the_writes_of_a_mistake(replidict_dict):
     """If a transaction fails because its body wrote directly to the dict instead of to `t`, the `TransactionConflict`
     says how often those writes were made."""
     d = replidict_dict
@@ -720,7 +720,7 @@ def test_no_error_denies_the_writes_of_a_slip(replidict_dict):
         d.sub("p/").clear()
 
 
-def test_a_write_before_the_read_is_no_slip(replidict_dict):
+def test_a_write_before_the_read_is_no_mistake(replidict_dict):
     """A transaction is not accused of conflicting with itself if its body writes a key before reading it, or reads it
     in a nested transaction, while other writers cause the conflicts."""
     d = replidict_dict

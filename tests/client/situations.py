@@ -120,7 +120,7 @@ SITUATIONS = [
         {8: OVERDUE, 18: OVERDUE}, 20,
     ),
     Situation(
-        "the patience returns despite rare heartbeats",
+        "the tolerance is reset despite rare heartbeats",
         {0: dict(age=1.5, leader_age=1.0), 5: NO_ANSWERS, 8: dict(delay=0), 25: NO_ANSWERS},
         {8: OVERDUE, 28: OVERDUE}, 30,
     ),

@@ -485,7 +485,7 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, re
     assert equal_copies(nodes) == counts | {f"{name}/{n}": n for name in counts for n in range(1, counts[name] + 1)}
 
 
-@pytest.mark.parametrize("how", ["founded", "restored", "restored from its history", "recovered"])
+@pytest.mark.parametrize("how", ["created", "restored", "restored from its history", "recovered"])
 @pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
 def test_a_new_cluster_keeps_the_way_back_open(make: Nodes, release: str, tmp_path: Path, how: str) -> None:
     """With `max_feature_level`, an earlier release can open a directory that this one has created, restored or

@@ -141,7 +141,7 @@ def test_no_setting_is_dropped_in_silence(make, warning, tmp_path):
         ("?archive=old?ttl=5", {"archive": "old?ttl=5"}, "ttl= is read as a part of what precedes it"),
     ],
 )
-def test_a_slip_in_a_url_keeps_its_reading_and_warns(rest, read_as, why):
+def test_a_mistake_in_a_url_keeps_its_reading_and_warns(rest, read_as, why):
     """A URL with a likely mistake is read as in earlier releases, on which programs may rely, but causes one warning.
     The warning shows no secret."""
     with pytest.warns(UserWarning, match=why) as caught:

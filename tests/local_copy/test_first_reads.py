@@ -32,7 +32,7 @@ from tests.support.internals import copy_of
 
 
 @pytest.fixture
-def patience(monkeypatch):
+def long_leader_wait(monkeypatch):
     """Only the reader's own timeout ends its wait, however slow the machine is."""
     monkeypatch.setattr(dict_copy, "LEADER_WAIT", 3600.0)
 
@@ -64,7 +64,7 @@ def count_fallback_warnings(caplog):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.usefixtures("patience")
+@pytest.mark.usefixtures("long_leader_wait")
 def test_a_first_read_sees_what_the_node_has_missed(tmp_path, kind, caplog):
     """The first read on a new or restarted node waits until the node has caught up, and logs no warning."""
     addresses = free_addresses(3)
@@ -78,7 +78,7 @@ def test_a_first_read_sees_what_the_node_has_missed(tmp_path, kind, caplog):
     assert not count_fallback_warnings(caplog)
 
 
-@pytest.mark.usefixtures("patience")
+@pytest.mark.usefixtures("long_leader_wait")
 def test_aio_open_waits_for_the_first_read(tmp_path):
     """`aio.open` returns only when the copy is readable. Otherwise the first plain read would block the event loop."""
     addresses = free_addresses(3)
@@ -131,7 +131,7 @@ READS = {
 
 @pytest.mark.parametrize("kind", ["own", "attached", "attached-part"])
 @pytest.mark.parametrize("read", READS)
-@pytest.mark.usefixtures("patience")
+@pytest.mark.usefixtures("long_leader_wait")
 def test_a_reader_whose_timeout_ends_uses_the_copy(tmp_path, kind, read, caplog):
     """If a plain read times out while it waits for a leader, it returns what the unconfirmed copy has, and logs one
     warning. `wait_ready`, `repr` and `status` don't end the wait.
@@ -147,7 +147,7 @@ def test_a_reader_whose_timeout_ends_uses_the_copy(tmp_path, kind, read, caplog)
 
 
 @pytest.mark.parametrize("kind", ["own", "attached", "attached-part"])
-@pytest.mark.usefixtures("patience")
+@pytest.mark.usefixtures("long_leader_wait")
 def test_a_watch_whose_timeout_ends_takes_a_snapshot_of_the_copy(tmp_path, stopped, kind):
     """If an asyncio watch with `snapshot=True` times out in `next` while it waits for a leader, it returns a snapshot
     of the unconfirmed copy.
@@ -164,7 +164,7 @@ def test_a_watch_whose_timeout_ends_takes_a_snapshot_of_the_copy(tmp_path, stopp
     assert [(event.key, event.value) for event in change.events] == [("a", 1)]
 
 
-@pytest.mark.usefixtures("patience")
+@pytest.mark.usefixtures("long_leader_wait")
 def test_a_linearizable_read_does_not_fall_back(tmp_path, caplog):
     """Without a majority, a linearizable read raises `ReadTimeout`. The copy stays unconfirmed, so plain reads still
     wait for a leader.
@@ -177,7 +177,7 @@ def test_a_linearizable_read_does_not_fall_back(tmp_path, caplog):
     assert not count_fallback_warnings(caplog)
 
 
-@pytest.mark.usefixtures("patience")
+@pytest.mark.usefixtures("long_leader_wait")
 def test_a_scrape_or_a_write_does_not_fall_back(tmp_path):
     """Neither a Prometheus scrape nor a write that times out ends the wait for a leader. The copy stays unconfirmed, so
     the program's first read still waits.
@@ -190,7 +190,7 @@ def test_a_scrape_or_a_write_does_not_fall_back(tmp_path):
         assert copy_of(d).is_unconfirmed
 
 
-@pytest.mark.usefixtures("patience")
+@pytest.mark.usefixtures("long_leader_wait")
 def test_a_transaction_waits_for_its_own_timeout(tmp_path, stopped):
     """Without a leader, a transaction's first read waits for the transaction's timeout, not the dict's longer one. It
     then reads the local copy, but can't commit.
@@ -212,7 +212,7 @@ def test_a_linearizable_snapshot_needs_a_majority(tmp_path, kind):
             asyncio.run(d.aio.snapshot(linearizable=True, timeout=0.01))
 
 
-@pytest.mark.usefixtures("patience")
+@pytest.mark.usefixtures("long_leader_wait")
 def test_a_node_that_is_getting_its_first_data_raises(tmp_path, monkeypatch):
     """A new node that has a leader, but none of the cluster's data yet, raises `ReadTimeout` instead of answering from
     its empty copy.
@@ -230,7 +230,7 @@ def test_a_node_that_is_getting_its_first_data_raises(tmp_path, monkeypatch):
                 d.get("a", timeout=0)
 
 
-@pytest.mark.usefixtures("patience")
+@pytest.mark.usefixtures("long_leader_wait")
 def test_the_nodes_own_thread_does_not_wait(tmp_path, stopped):
     """A read in the node's own thread, such as one by a finalizer, uses the unconfirmed copy at once. Readers in other
     threads still have to wait.
@@ -241,7 +241,7 @@ def test_the_nodes_own_thread_does_not_wait(tmp_path, stopped):
         assert not node.is_readable
 
 
-@pytest.mark.usefixtures("patience")
+@pytest.mark.usefixtures("long_leader_wait")
 def test_a_paused_node_can_be_read():
     """In a test cluster, a read on a paused node doesn't wait, even if the node was restarted without a majority."""
     with Cluster() as nodes:
@@ -266,7 +266,7 @@ def test_a_majority_of_founders_does_not_fall_back(tmp_path, kind, caplog, monke
     assert count_fallback_warnings(caplog) == 0
 
 
-@pytest.mark.usefixtures("patience")
+@pytest.mark.usefixtures("long_leader_wait")
 def test_a_scrape_does_not_end_the_longer_wait_of_founders(tmp_path, monkeypatch):
     """While two of three initial members still wait for the third, a Prometheus scrape leaves the copy unconfirmed,
     even though the usual wait for a leader is over.

@@ -893,7 +893,7 @@ def test_a_founder_stands_aside_if_another_node_had_its_address(a: Rig) -> None:
 
 
 def test_only_a_sole_founder_stops_as_a_second_cluster(start: Start, tmp_path: Path) -> None:
-    """A node that has founded a cluster alone stops for good if another node had its address. That does not hold for
+    """A node that has created a cluster alone stops for good if another node had its address. That does not hold for
     the last voter of a larger cluster, or with `discover`, where addresses pass from one node to another."""
     for members in schema.Members(5, [A], [B]), schema.Members(0, [A], [], autopilot=AutopilotState(3)):
         start(members).engine.on_identity_conflict(B, lineage(b"theirs"))

@@ -35,8 +35,8 @@ class MemberChecks:
         """Called when a machine gets a new disk."""
         self._shadows[disk.node_id] = disk.shadow
 
-    def founded(self, founders: dict[str, str]) -> None:
-        """Called when the cluster is founded, with the address and the node id of each founder."""
+    def cluster_created(self, founders: dict[str, str]) -> None:
+        """Called when the cluster is created, with the address and the node id of each founder."""
         self._founders = founders
         self._committed = [MemberSet(0, frozenset(founders))]
 

@@ -99,7 +99,8 @@ class SimulatedEnd:
         if not self.dead:
             self.unread += 1
             left = len(body)
-            if rate := self._world.network.bandwidth.get((self.name, self.other.name)):  # rule 4
+            if rate := self._world.network.bandwidth.get((self.name, self.other.name)):
+                # With limited bandwidth, the frame waits for those before it, and then arrives packet by packet.
                 self._free_at = max(self._free_at, self._world.loop.now)
                 while left > PACKET_BYTES:
                     left -= PACKET_BYTES
@@ -185,7 +186,8 @@ class Listeners:
         self.ends[machine.address] = []
 
         def close() -> None:
-            for end in ends if machine.powered else ():  # rule 3
+            # If the machine has lost power, its connections are not closed. They just go silent.
+            for end in ends if machine.powered else ():
                 end.close()
 
         self.world.loop.after(0.0, close)

@@ -99,7 +99,7 @@ class DamagedMachine:
         if self.is_untouched and not (directory / "mark").exists():
             raise Violation("repair", f"{self.machine.address} has a damaged database without the mark that shows it")
         if not self._database.exists() and not (directory / JOINING).exists():
-            raise Violation("one cluster", f"an earlier release would found a cluster on {self.machine.address}")
+            raise Violation("one cluster", f"an earlier release would create a cluster on {self.machine.address}")
 
     def crash(self) -> None:
         """Kill the process that repairs, and start it again soon."""

@@ -1,6 +1,6 @@
 """`python -m tests.simulator.discovery --seeds 1000`: the whole life of clusters that use `discover=`.
 
-Empty machines with the real engine start at once, found a cluster, join it, and write to it. Meanwhile `discover=`
+Empty machines with the real engine start at once, create a cluster, join it, and write to it. Meanwhile `discover=`
 gives partial, late and changing answers, and machines crash, are closed or cut off, lose their disks, share an address,
 and are replaced. All lists overlap. No operator helps, except to empty the directory of a node that was replaced by a
 twin (a machine with the same address) while it was down.
@@ -161,7 +161,7 @@ class EngineSite(Site):
         self._members.in_force = self._check_members
         self._known: set[str] = set()  # the ids of the nodes that have become members
         self._shared: set[str] = set()  # the ids of the nodes whose address a twin has claimed
-        self._founded: str | None = None
+        self._created_cluster_id: str | None = None
         for number in range(self.voter_count + rng.choice((0, 1, 2))):
             self._add(voter=number < self.voter_count or rng.random() < 0.7)
         self._anchor = rng.choice(sorted(self.hosts))  # it is in every list, and keeps its disk
@@ -185,18 +185,18 @@ class EngineSite(Site):
         if node_id not in self._known:
             self._known.add(node_id)
             self.enters(self.hosts[machine.address], InitialState(cluster_id, node_id, store.member.members))
-            if cluster_id != self._founded:
+            if cluster_id != self._created_cluster_id:
                 self._on_founding(cluster_id, MemberSet.of(0, store.member.members))
         self._in_force(machine)
 
     def _on_founding(self, cluster_id: str, founders: MemberSet) -> None:
-        if self._founded is not None:
-            left = self.entered[self._founded].keys() & {host.node_id for host in self.hosts.values()}
+        if self._created_cluster_id is not None:
+            left = self.entered[self._created_cluster_id].keys() & {host.node_id for host in self.hosts.values()}
             if left or self.cluster.checker.logs.highest_commit:
-                raise Violation("one cluster", f"{cluster_id} is founded after {self._founded}")
+                raise Violation("one cluster", f"{cluster_id} is created after {self._created_cluster_id}")
             self.counts["foundings superseded"] += 1
-        self._founded = cluster_id
-        self._members.founded(dict(founders.node_ids))
+        self._created_cluster_id = cluster_id
+        self._members.cluster_created(dict(founders.node_ids))
         self._members._committed = [founders]
 
     # -- faults --------------------------------------------------------------------------------------------------------
@@ -304,7 +304,7 @@ class EngineSite(Site):
             self.loop.after(rng.uniform(0.0, FAULTS), lambda: self._strike(rng.choice(list(self.hosts.values()))))
         self._keep_writing()
         self.loop.run_until(FAULTS)
-        self.counts["founded under faults"] += self._founded is not None
+        self.counts["created under faults"] += self._created_cluster_id is not None
         for host in self.hosts.values():
             disk_of(host.machine).fault = None
         self.cluster.network.heal()

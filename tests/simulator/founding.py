@@ -1,4 +1,4 @@
-"""Simulates founding: machines start empty and at once, under faults, and must never found two clusters.
+"""Simulates founding: machines start empty and at once, under faults, and must never create two clusters.
 
 The machines here have no engine, so a seed takes milliseconds and can afford faults that no cluster would survive.
 `discovery` uses the same parts with the real engine.
@@ -302,7 +302,7 @@ class Site:
             if len(founders) != self.voter_count or not all(self.hosts[each].voter for each in members.voters):
                 raise Violation("founders", f"{members}, with voter_count={self.voter_count}")
             if host.node_id in self.has_asked_to_join:
-                raise Violation("founders", f"{host.address} had begun to join, and founds {cluster_id}")
+                raise Violation("founders", f"{host.address} had begun to join, and creates {cluster_id}")
         if self.clusters[cluster_id].members.node_ids.get(host.address) == host.node_id:
             self.entered[cluster_id][host.node_id] = host.address
         elif host.node_id not in self.has_asked_to_join:

@@ -133,7 +133,7 @@ def _differences(cluster: Cluster) -> str | None:
 
 
 def _untold(cluster: Cluster) -> str | None:
-    """Check rule 3."""
+    """Name a removed node that is still running although it knows a current member, which could have told it."""
     here = members(cluster)
     identity = cluster.checker.members.identity
     for machine in cluster.machines.values():

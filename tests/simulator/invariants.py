@@ -95,8 +95,8 @@ class Checker(Observer):
         self.snapshots_installed = 0
 
     @override
-    def founded(self, identities: Mapping[str, str]) -> None:
-        self.members.founded(dict(identities))
+    def cluster_created(self, identities: Mapping[str, str]) -> None:
+        self.members.cluster_created(dict(identities))
 
     @override
     def left(self, machine: Machine) -> None:

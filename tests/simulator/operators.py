@@ -164,7 +164,7 @@ class Operator:
         machine = self._cluster.machines[address]
         machine.crash(silently=self._rng.random() < 0.5)
         if latest.node_ids.get(address) is None:
-            # A founder restarts with an empty directory, and tries to found the cluster again.
+            # A founder restarts with an empty directory, and tries to create the cluster again.
             machine.replace_disk(self._cluster.founding(list(self._cluster.founders)))
         else:
             machine.diskless = True  # it can't join again before it has been removed

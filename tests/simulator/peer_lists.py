@@ -5,7 +5,7 @@
 Invariants:
 
 - Second cluster: a new founder that has been told of another cluster's data neither votes nor stands, even after a
-  restart, until that address answers otherwise or leaves its list, or it has had a leader. No cluster is founded that
+  restart, until that address answers otherwise or leaves its list, or it has had a leader. No cluster is created that
   lists an old member which is never down or cut off.
 - Promises: a node changes its cluster only if it has no term and is given another list. It keeps its id.
 - Progress: founders that have the same list get a leader, if they are a majority and no address is in another cluster.
@@ -40,7 +40,7 @@ from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine, Observer, World
 from replidict.testing.simulator.network import SimulatedConnection, SimulatedTransport
 
-PATIENCE = 15.0
+ELECTION_WAIT = 15.0
 """How long founders have to elect a leader, in simulated seconds."""
 
 
@@ -118,7 +118,7 @@ class _Checker(Observer):
         if engine.state.is_leader and cluster_id not in self._led:
             self._led.add(cluster_id)
             if beside := engine.state.members.all & self._site.steady:
-                raise Violation("second cluster", f"{machine.address} has founded one beside {sorted(beside)}")
+                raise Violation("second cluster", f"{machine.address} has created one beside {sorted(beside)}")
 
     @override
     def sent(self, machine: Machine, receiver: str, message: Message) -> None:
@@ -220,7 +220,7 @@ class Site(World):
         self.loop.run_until(self.loop.now + seconds)
 
     def wait_until(self, condition: Callable[[], object], what: str) -> None:
-        self.loop.run_until(self.loop.now + PATIENCE, lambda: bool(condition()))
+        self.loop.run_until(self.loop.now + ELECTION_WAIT, lambda: bool(condition()))
         if not condition():
             raise Violation("progress", f"waited in vain until {what}")
 

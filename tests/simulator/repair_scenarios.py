@@ -68,7 +68,7 @@ def a_removed_member_stays_out(cluster: Cluster) -> None:
     _is_refused(cluster, DamagedMachine(other))
 
 
-def a_cluster_that_was_founded_anew_repairs_nobody(cluster: Cluster) -> None:
+def a_cluster_that_was_created_anew_repairs_nobody(cluster: Cluster) -> None:
     """It has the same id and addresses, and has even met the damaged node."""
     _, (other, _) = start(cluster)
     file = other.directory / MEMBER
@@ -237,7 +237,7 @@ def a_reader_returns_to_another_only_voter(cluster: Cluster) -> None:
     _catches_up(cluster, reader)
 
 
-def _found_anew_without_one(cluster: Cluster) -> Machine:
+def _create_anew_without_one(cluster: Cluster) -> Machine:
     """Wipe all founders but one, and start them while that one is away with the data. Returns it."""
     _drop_invariants(cluster)
     away, others = start(cluster)
@@ -257,8 +257,8 @@ def _stays_out(cluster: Cluster, away: Machine) -> None:
 
 
 def wiped_founders_are_no_successors(cluster: Cluster) -> None:
-    """They have founded a second cluster and changed its members, while the third founder was away with the data."""
-    away = _found_anew_without_one(cluster)
+    """They have created a second cluster and changed its members, while the third founder was away with the data."""
+    away = _create_anew_without_one(cluster)
     complete_change(cluster, AddMember("reader:7000", voter=False))
     away.start()
     _stays_out(cluster, away)
@@ -266,7 +266,7 @@ def wiped_founders_are_no_successors(cluster: Cluster) -> None:
 
 def a_newcomer_does_not_vouch_for_wiped_founders(cluster: Cluster) -> None:
     """It joins their second cluster, and calls the founder that has the data: at first empty, then with their dict."""
-    away = _found_anew_without_one(cluster)
+    away = _create_anew_without_one(cluster)
     empty = cluster.founding(["reader:7000"])
     reader = cluster.add("reader:7000", empty)
     complete_change(cluster, AddMember(reader.address, voter=False, node_id=empty.node_id))

@@ -17,7 +17,7 @@ SEEDS = 1000
 
 
 @pytest.mark.slow
-def test_lists_that_overlap_never_found_two_clusters():
+def test_lists_that_overlap_never_create_two_clusters():
     """Over 200 seeds with faults, nodes whose address lists overlap never create two clusters. `simulate` raises if
     they do, and the assertion checks that the seeds cover the interesting cases.
     """
@@ -26,12 +26,12 @@ def test_lists_that_overlap_never_found_two_clusters():
 
 
 @pytest.mark.slow
-def test_a_cluster_founds_itself_and_loses_no_write():
+def test_a_cluster_creates_itself_and_loses_no_write():
     """Under faults, nodes with `discover=` create a cluster and lose no acknowledged write. `simulate` raises
     otherwise, and the assertion checks that the seeds cover the interesting cases.
     """
     counts = sum((simulate(seed) for seed in range(15)), Counter())
-    assert all(counts[what] for what in ("founded under faults", "wiped disks", "acknowledged writes"))
+    assert all(counts[what] for what in ("created under faults", "wiped disks", "acknowledged writes"))
 
 
 @pytest.mark.slow

@@ -50,7 +50,7 @@ class Upgrades:
 
     @contextmanager
     def in_force(self) -> Iterator[None]:
-        """Apply rule 4."""
+        """Make `ADDED` require the current feature level within the block, if this run mixes releases."""
         with mock.patch.object(ADDED, "level", LEVEL if self.mixed else ADDED.level):
             yield
 

@@ -153,7 +153,7 @@ def test_a_move_survives_a_crash(tmp_path: Path, is_member: bool) -> None:
 
 
 def test_promises_survive_a_crash(tmp_path: Path) -> None:
-    """What a node promises while its cluster is being created is stored at once, so it can't help to found two."""
+    """What a node promises while its cluster is being created is stored at once, so it can't help to create two."""
     node = node_a(tmp_path, NEWCOMER)
     node.store.member.save_promises(Promises(proposed=3))
     assert node.store.member.promises == Promises(proposed=3)

@@ -218,7 +218,7 @@ def nothing(*arguments: object) -> None:
 class Observer:
     """Receives notifications about the machines. Tests override the methods that they need."""
 
-    def founded(self, identities: Mapping[str, str]) -> None:
+    def cluster_created(self, identities: Mapping[str, str]) -> None:
         """The cluster was created. `identities` maps addresses to node ids."""
 
     def started(self, machine: Machine) -> None:
@@ -710,7 +710,7 @@ class World:
         self.founders = addresses
         for address in addresses:
             self.add(address, self.founding(addresses))
-        self.observer.founded({a: machine.disk.node_id for a, machine in self.machines.items()})
+        self.observer.cluster_created({a: machine.disk.node_id for a, machine in self.machines.items()})
 
     def new_identity(self) -> str:
         """Return the id for a new disk, which is also the id of its node."""

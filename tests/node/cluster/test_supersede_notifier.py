@@ -211,7 +211,7 @@ def test_a_founder_may_have_joined_an_old_member(old: OldCluster) -> None:
     """The founder is often started with the same join= as before the recovery. Even if an old member is running at that
     address, the founder starts, and tells it to stop."""
     # A second recovery creates yet another cluster.
-    old.recover()  # each recovery founds another cluster
+    old.recover()
     back = old.open(1)
     founder = old.open(0, join=old.addresses[1])
     assert founder["k"] == "before"

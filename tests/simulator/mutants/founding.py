@@ -35,7 +35,7 @@ def _forgetting(**changes: Any) -> tuple[Any, str, Any]:
 
 @mutant
 def silence_is_no_answer() -> Replacements:
-    "Rule 1. The nodes on each side of a partition found a cluster."
+    "Rule 1. The nodes on each side of a partition create a cluster."
     obstacle = founding.obstacle_to_founding
 
     def ignoring_silence(answers):
@@ -110,7 +110,7 @@ def everybody_must_promise() -> Replacements:
 
 @mutant
 def proposals_are_withdrawn() -> Replacements:
-    "Rule 3. After a failed proposal, no cluster is ever founded."
+    "Rule 3. After a failed proposal, no cluster is ever created."
     yield founding, "outstanding", lambda given, withdrawn: given
 
 
@@ -154,7 +154,7 @@ def founders_are_named_by_id() -> Replacements:
 
 @mutant
 def a_lost_proposer_is_superseded() -> Replacements:
-    "Rule 5. If a proposer loses its disk, no cluster is ever founded."
+    "Rule 5. If a proposer loses its disk, no cluster is ever created."
     yield founding, "supersedes", lambda new, old: False
 
 
@@ -172,8 +172,8 @@ def a_superseded_founding_is_not_entered() -> Replacements:
 
 
 @mutant
-def who_began_to_join_never_founds() -> Replacements:
-    "Rule 6. A node that may have been admitted founds another cluster after a restart."
+def who_began_to_join_never_creates_a_cluster() -> Replacements:
+    "Rule 6. A node that may have been admitted creates another cluster after a restart."
     yield _forgetting(joining="")
 
 

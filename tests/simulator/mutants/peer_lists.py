@@ -52,7 +52,7 @@ def the_wait_ends() -> Replacements:
 
 @mutant(stories.an_old_node_is_restarted_with_the_new_ones)
 def a_refused_connection_is_no_answer() -> Replacements:
-    "The new nodes found a cluster while the old one is still loading its data."
+    "The new nodes create a cluster while the old one is still loading its data."
     yield FounderCheck, "_on_silence", lambda self, address, why: setattr(self, "awaited", self.awaited - {address})
 
 
@@ -82,7 +82,7 @@ def no_wait_once_the_cluster_exists() -> Replacements:
 
 @mutant(stories.a_member_is_slow_to_refuse_two_empty_founders)
 def wait_until_a_member_connects() -> Replacements:
-    "Two founders that have lost their disks found an empty cluster beside the third."
+    "Two founders that have lost their disks create an empty cluster beside the third."
     yield FounderCheck, "_on_answer", lambda self, address, status: setattr(self, "awaited", self.awaited - {address})
 
 
@@ -106,7 +106,7 @@ def applied_entries_count() -> Replacements:
 
 @mutant(stories.an_old_node_answers_and_crashes)
 def silence_frees_no_address() -> Replacements:
-    "The new nodes found a cluster as soon as the old one is down."
+    "The new nodes create a cluster as soon as the old one is down."
     yield FounderCheck, "_on_silence", lambda self, address, why: self._set_taken(self.taken - {address})
 
 
@@ -181,7 +181,7 @@ def no_correction_after_a_vote() -> Replacements:
 
 @mutant(stories.a_node_that_has_joined_gets_a_list)
 def no_correction_of_later_members() -> Replacements:
-    "A node that has just joined founds a second cluster."
+    "A node that has just joined creates a second cluster."
     yield (
         MemberRecord,
         "is_empty_founder",
@@ -197,7 +197,7 @@ def no_correction_with_discover() -> Replacements:
 
 @mutant(stories.a_list_is_removed)
 def no_list_is_no_correction() -> Replacements:
-    "A node that is opened without `peers=` founds a cluster of one."
+    "A node that is opened without `peers=` creates a cluster of one."
     take_correction = peer_lists.take_correction
     yield peer_lists, "take_correction", lambda store, own, founders: take_correction(store, own, [own, *founders])
 

@@ -26,7 +26,7 @@ def _as_if(fields):
     return RepairCoordinator, "_lacks_data", lacks_data
 
 
-@mutant("repair leader 1", scenario=scenarios.a_cluster_that_was_founded_anew_repairs_nobody)
+@mutant("repair leader 1", scenario=scenarios.a_cluster_that_was_created_anew_repairs_nobody)
 def repair_only_within_the_origin() -> Replacements:
     """The last copy of the data gives way to the empty cluster of two wiped founders."""
     yield _as_if(lambda leader: {"origin": leader._machine.origin.decode()})
@@ -106,7 +106,7 @@ def record_a_repair_first() -> Replacements:
 
 @mutant("repair 2", scenario=scenarios.an_interrupted_repair_continues)
 def note_joining_first() -> Replacements:
-    """An earlier release founds a second cluster in the emptied directory."""
+    """An earlier release creates a second cluster in the emptied directory."""
     yield steps, "write_atomically", lambda *_: None
 
 

@@ -84,7 +84,7 @@ def large_transfers_must_advance() -> Replacements:
 
 
 @mutant("node judge 6", scenario=scenarios.a_program_has_a_slow_line_to_all)
-def patience_doubles() -> Replacements:
+def tolerance_doubles() -> Replacements:
     """A program on a slow line keeps moving."""
 
     def leave_slow_node(self, why):
@@ -95,7 +95,7 @@ def patience_doubles() -> Replacements:
 
 
 @mutant("node judge 6", scenario=scenarios.a_program_has_a_slow_line_to_all)
-def patience_is_reset() -> Replacements:
+def tolerance_is_reset() -> Replacements:
     """A program that once had a slow line is slow to leave a bad node."""
     yield node_judge, "WELL_AFTER", inf
 

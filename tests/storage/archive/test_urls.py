@@ -160,7 +160,7 @@ def test_a_wrong_location_is_refused(tmp_path, monkeypatch, archive):
         ("file:///dict?token=sesame", "takes no options"),
     ],
 )
-def test_a_slip_in_a_url_is_warned_of(url, why):
+def test_a_mistake_in_a_url_is_warned_of(url, why):
     """The warning shows no credentials."""
     with pytest.warns(UserWarning, match=why) as caught:
         place_at(url)
