@@ -104,7 +104,7 @@ def test_an_adapter_connects_on_first_use(tmp_path):
         close_all()
 
 
-def test_every_adapter_follows_a_cluster_that_was_founded_again(tmp_path, monkeypatch):
+def test_every_adapter_follows_a_cluster_that_was_created_again(tmp_path, monkeypatch):
     """If the cluster is replaced by a new one at the same address, as after a restore, every adapter object reconnects
     and works again. None blocks an event loop while it connects."""
     (address,) = free_addresses(1)

@@ -307,7 +307,7 @@ def test_citus_groups_and_scopes_are_separate(cluster, client):
     assert sorted(cluster[0]) == ["/service/test/0/leader", "/service/test2/leader"]
 
 
-def test_a_client_waits_for_its_cluster_and_follows_one_that_was_founded_again(start, tmp_path):
+def test_a_client_waits_for_its_cluster_and_follows_one_that_was_created_again(start, tmp_path):
     """A Patroni client can start before its cluster, and works once that is up. It also follows a new cluster at the
     same address."""
     # Nothing listens at the address yet.

@@ -15,7 +15,7 @@ from tests.support.serving import Serve, curl, free_ports, http_status, killed_a
 
 @pytest.mark.slow
 @needs_many_loopbacks
-def test_the_same_command_founds_joins_and_replaces_a_lost_disk(tmp_path):
+def test_the_same_command_creates_joins_and_replaces_a_lost_disk(tmp_path):
     """Three nodes with the same `--discover` list wait for each other, and say for whom. They form one cluster although
     one is killed meanwhile. A node that has lost its disk rejoins with a new ID and gets the data."""
     port, *http = free_ports(4)

@@ -339,7 +339,7 @@ def test_nodes_with_discover_wait_for_the_restored_one(tmp_path, lost):
     assert Archive(lost).at(None)["n"] == 3
 
 
-def test_nodes_with_discover_found_over_an_empty_archive(tmp_path, archive):
+def test_nodes_with_discover_create_a_cluster_over_an_empty_archive(tmp_path, archive):
     """A node with `discover=` creates a cluster if its archive is empty, and uploads to that archive."""
     [address] = free_addresses(1)
     with ReplicatedDict(

@@ -240,7 +240,7 @@ def test_an_interrupted_join(tmp_path: Path) -> None:
             assert new.status().node_id == identity
 
 
-def test_a_node_that_could_not_join_founds_no_cluster(tmp_path: Path) -> None:
+def test_a_node_that_could_not_join_creates_no_cluster(tmp_path: Path) -> None:
     """A node that tried to join, and may have been admitted, refuses to create a cluster when it is started without
     join=."""
     address, nobody = free_addresses(2)
@@ -261,7 +261,7 @@ def test_an_identity_that_was_being_written(tmp_path: Path, left: bytes) -> None
 
 
 @pytest.mark.parametrize("rank", [0, -1])
-def test_a_cluster_is_founded_once(tmp_path: Path, stack: ExitStack, rank: int) -> None:
+def test_a_cluster_is_created_once(tmp_path: Path, stack: ExitStack, rank: int) -> None:
     """If the node that created a cluster loses its disk and is started with an empty one, it stops permanently, and the
     error says how to rejoin. Nobody can join the second cluster that it would have created."""
     addresses = sorted(free_addresses(4))

@@ -90,7 +90,7 @@ def test_a_second_cluster_that_stays_silent_stops_counting():
     assert last_steps == [*[Ask(["b:1", "c:1"])] * SILENT_ROUNDS, ("b:1", "one")]
 
 
-def test_two_nodes_with_one_address_found_nothing():
+def test_two_nodes_with_one_address_create_no_cluster():
     """A node does not create a cluster while another node claims the same address."""
     node = newcomer()
     run_round(node, ["b:1"], {"b:1": NodeReport("b", "a:1", "")})

@@ -246,7 +246,7 @@ class Cluster(Story):
 
 
 class Discovery(Cluster):
-    """Three nodes found a cluster with `discover=`."""
+    """Three nodes create a cluster with `discover=`."""
 
     weight = 1
 

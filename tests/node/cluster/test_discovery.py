@@ -92,7 +92,7 @@ def test_nodes_with_the_same_arguments_form_one_cluster(start):
     wait_until(lambda: {d.status().feature_level for d in nodes} == {LEVEL}, "all have the highest level")
 
 
-def test_a_cluster_that_is_founded_again_has_another_id(start):
+def test_a_cluster_that_is_created_again_has_another_id(start):
     """A cluster that is created again at the same address, with an empty directory, gets another id."""
     [address] = free_addresses(1)
     ids = set()

@@ -281,7 +281,7 @@ def test_reads_wait_until_the_dict_is_back(trio):
     assert d["key"] == VALUE
 
 
-def test_an_interrupted_repair_never_founds_a_cluster(trio):
+def test_an_interrupted_repair_never_creates_a_cluster(trio):
     """An interrupted repair continues at the next start instead of creating a new cluster, even if the member was
     removed in the meantime."""
     damage_database(trio.path)

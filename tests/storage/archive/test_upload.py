@@ -377,7 +377,7 @@ def test_readers_get_the_latest_part_while_the_old_cluster_runs(archive, node, m
     assert ("had started: memory/0001-" in caplog.text) == (old_cluster == "writes")
 
 
-def test_a_cluster_founded_over_an_unmounted_folder_does_not_hide_the_lost_one(archive, node, monkeypatch):
+def test_a_cluster_created_over_an_unmounted_folder_does_not_hide_the_lost_one(archive, node, monkeypatch):
     """A new cluster starts uploading while the archive's disk is unmounted, and continues after it is mounted again.
     Readers then get an error that names both clusters' folders, until a restored cluster begins a later one."""
     node.uploader(archive).upload(node.write(2))
