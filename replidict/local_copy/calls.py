@@ -92,7 +92,7 @@ def not_current(copy: DictCopy, seconds: float) -> ReadTimeout:
     who = "leader" if _is_newcomer(copy) else "majority of the cluster"
     return ReadTimeout(
         f"no {who} confirmed within {rounded(seconds)} s that this node is up to date: check "
-        f"{copy.needed}. Until then, only plain reads of this process's own copy work"
+        f"{copy.needed}. Until then, only plain reads of the local copy work"
     )
 
 
@@ -100,7 +100,7 @@ def still_expiring(seconds: float) -> ReadTimeout:
     """Return the error for a read that was confirmed, but has waited too long for overdue keys to be removed."""
     return ReadTimeout(
         f"so many keys or leases have expired at once that they were not all removed within {rounded(seconds)} s: try "
-        "again, allow more time, or read this process's own copy"
+        "again, allow more time, or read the local copy"
     )
 
 

@@ -158,7 +158,7 @@ class CopyThread(OwnThread):
                 self._ending(failure)
         except BaseException:
             logger.exception(
-                "%s: an error occurred while this node was releasing its files and sockets",
+                "%s: an error occurred while this dict was releasing its files and sockets",
                 self._copy.consensus.address,
             )
         finally:
@@ -245,5 +245,5 @@ class CopyThread(OwnThread):
 
 
 def _internal_error(error: BaseException) -> StorageError:
-    text = f"this node has stopped because of an internal error: {type(error).__name__}: {error}"
+    text = f"this dict has stopped because of an internal error: {type(error).__name__}: {error}"
     return StorageError(text.removesuffix(": "))  # the exception may have no message

@@ -703,7 +703,7 @@ def test_a_body_that_conflicts_with_itself_is_warned_once_and_runs_again(d, face
         assert d == {"a": LOSSES + 1, "b": "committed"} and len(warned) == 1
 
 
-def test_no_error_denies_the_writes_of_a_mistake(replidict_dict):
+def test_a_conflict_reports_writes_made_directly_to_the_dict(replidict_dict):
     """If a transaction fails because its body wrote directly to the dict instead of to `t`, the `TransactionConflict`
     says how often those writes were made."""
     d = replidict_dict

@@ -183,7 +183,7 @@ def load(machines: Iterable[Server]) -> Iterator[list[str]]:
 
 
 def main(root: Path) -> None:
-    """Found a cluster, replace the containers one by one under load, the first with its volume, then kill all nodes
+    """Create a cluster, replace the containers one by one under load, the first with its volume, then kill all nodes
     and restart them with new addresses."""
     make_bridge("10.0.0.254")
     subprocess.run(["sh", ROOT / "deploy" / "secrets.sh", root / "secrets", *NAMES], check=True, capture_output=True)

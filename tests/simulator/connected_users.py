@@ -261,7 +261,7 @@ class User:
             self._compare("a pin", pinned, copy.revision, self._pinned.__contains__)
 
     def _compare_with_node(self) -> None:
-        """Check that a partial copy and its node agree on when keys expire, if both have applied the same entry."""
+        """Check that a partial copy and its node agree on deadlines and locks, if both have applied the same entry."""
         copy = self._copy
         name = self.process.name
         machine = self._cluster.machines.get(self.process.link.address)

@@ -26,7 +26,7 @@ def test_lists_that_overlap_never_create_two_clusters():
 
 
 @pytest.mark.slow
-def test_a_cluster_creates_itself_and_loses_no_write():
+def test_nodes_create_a_cluster_and_lose_no_write():
     """Under faults, nodes with `discover=` create a cluster and lose no acknowledged write. `simulate` raises
     otherwise, and the assertion checks that the seeds cover the interesting cases.
     """

@@ -34,7 +34,8 @@ def quoted(node: ast.AST) -> str:
 
 
 def fixed_to(value: bool, condition: ast.expr) -> ast.expr:
-    """Return a condition that always has this value. It keeps a walrus, or any test would fail on the unbound name."""
+    """Return a condition that always has this value. If the original has a walrus, it is still evaluated, because an
+    unbound name would fail every test."""
     if any(isinstance(node, ast.NamedExpr) for node in ast.walk(condition)):
         return ast.BoolOp(ast.Or() if value else ast.And(), [condition, ast.Constant(value)])
     return ast.Constant(value)

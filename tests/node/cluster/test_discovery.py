@@ -289,7 +289,7 @@ def test_a_member_opens_although_its_join_names_a_node_without_a_cluster(start, 
     assert starts == 2
 
 
-def test_a_node_whose_join_was_interrupted_never_founds(start, tmp_path):
+def test_a_node_whose_join_was_interrupted_never_creates_a_cluster(start, tmp_path):
     """After an attempt with `join=` has timed out, the node doesn't create a cluster of its own with `discover=`."""
     own, member = free_addresses(2)
     with pytest.raises(NotCommitted):
