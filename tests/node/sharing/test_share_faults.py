@@ -82,7 +82,7 @@ def test_a_host_that_does_not_answer(tmp_path: Path, caplog: pytest.LogCaptureFi
                 with pytest.raises(ReplidictError, match="no program could attach"):
                     open_shared(tmp_path / "d", timeout=0.5)
                 d.close()
-        assert "while this node was releasing" not in caplog.text
+        assert "while this dict was releasing" not in caplog.text
         assert host.do(methodcaller("set", "a", 2))
 
 
