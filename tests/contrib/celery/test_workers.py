@@ -88,7 +88,8 @@ def test_one_machine_needs_no_server(tmp_path):
         worker = shop.worker("a")
         run_a_bit_of_everything(shop)
         result = shop.note.delay("last", "gate")
-        wait_until(lambda: "last" in shop.runs, "the task runs")
+        # With any broker, Celery never acknowledges a task whose start it learns of only after the signal.
+        wait_until(lambda: result.id in [task["id"] for task in shop.ask("a", "active")], "the task is active")
         worker.terminate()
         wait_until(lambda: "Warm shutdown" in (tmp_path / "a.log").read_text(), "the worker stops")
         shop.open("gate")
