@@ -24,8 +24,9 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from replidict.aio.async_dict import AsyncDict, catch_up, commit
 from replidict.api.internals import dict_of, for_serving, options_of, texts_in_order, without_type
 from replidict.api.replicated_dict import ReplicatedDict
+from replidict.api.transaction import named
 from replidict.contrib.prometheus import Collector
-from replidict.errors import EncodingError, OutcomeUnknown
+from replidict.errors import EncodingError, OutcomeUnknown, TransactionConflict
 from replidict.http.access import FOLDER, NOT_FOR_THE_PORT, Caller, Guard, caller_of, route_of
 from replidict.http.limits import Bodies, Bulkhead
 from replidict.http.problems import HANDLERS, Problem
@@ -312,7 +313,7 @@ class Endpoints:
                 caller.check_key(compare.key, writes=False)
             for operation in transaction.operations:
                 caller.check_key(operation.key, writes=True)
-            with _increment_errors():
+            with _increment_errors(), _failed_conditions():
                 revision = await _written(commit(self._aio, transaction.add_to, timeout))
         return JSONResponse({"revision": revision})
 
@@ -510,6 +511,19 @@ def _increment_errors() -> Iterator[None]:
         raise
     except (TypeError, OverflowError) as error:
         raise Problem("not-a-number", str(error)) from None
+
+
+@contextmanager
+def _failed_conditions() -> Iterator[None]:
+    """Reword a conflict. Its usual advice is to run the transaction again, but the same request would fail again."""
+    try:
+        yield
+    except TransactionConflict as error:
+        raise TransactionConflict(
+            f"nothing was written, because the condition on {named(error.keys)} doesn't hold: "
+            "read the current state, and update `compare`",
+            error.keys,
+        ) from None
 
 
 def _headers(revision: int) -> dict[str, str]:
