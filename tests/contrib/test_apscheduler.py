@@ -94,7 +94,15 @@ def scheduler_with(store, paused=False):
         yield scheduler, ran
     finally:
         if scheduler.running:
-            scheduler.shutdown()
+            shut_down(scheduler)
+
+
+def shut_down(scheduler):
+    """Let the scheduler remove the one-off jobs that it has started, and then shut it down. With any store, its thread
+    dies of `JobLookupError` if the shutdown comes first."""
+    with scheduler._jobstores_lock:
+        pass
+    scheduler.shutdown()
 
 
 def test_the_tests_of_apscheduler(tmp_path: Path) -> None:
@@ -403,7 +411,7 @@ def test_only_the_leader_runs_jobs(replidict_cluster: Cluster) -> None:
 
             # The first scheduler shuts down. The second one runs the jobs, including those that the first has stored.
             first.add_job(nothing, "interval", hours=1, id="three")
-            first.shutdown()
+            shut_down(first)
             second.add_job(nothing, "date", run_date=PAST, id="four", misfire_grace_time=None)
             assert ran_second.get(timeout=WITHIN) == "four"
             assert ran_first.empty() and ran_second.empty()
@@ -437,7 +445,7 @@ def test_a_scheduler_that_shuts_down_does_not_lead(replidict_dict):
         first.add_job(lambda: (started.set(), finish.wait()), jobstore="local", misfire_grace_time=None)
         try:
             wait_until(lambda: started.is_set() and replidict_dict.leader("jobs"), "the first scheduler leads")
-            stopped = pool.submit(first.shutdown)
+            stopped = pool.submit(shut_down, first)
             wait_until(lambda: not first.running, "it is shutting down")
             with scheduler_with(ReplidictJobStore(replidict_dict, leader="jobs")) as (second, ran):
                 second.add_job(nothing, "date", run_date=PAST, id="one", misfire_grace_time=None)
