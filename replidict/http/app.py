@@ -520,8 +520,8 @@ def _failed_conditions() -> Iterator[None]:
         yield
     except TransactionConflict as error:
         raise TransactionConflict(
-            f"nothing was written, because the condition on {named(error.keys)} doesn't hold: "
-            "read the current state, and update `compare`",
+            f"nothing was written, because `compare` failed for {named(error.keys)}: "
+            "read the current state, and update the conditions",
             error.keys,
         ) from None
 

@@ -741,7 +741,7 @@ def lost_history(revision: int, oldest: int, newest: int) -> HistoryLost:
     return HistoryLost(
         f"this node no longer has all changes after revision {revision}, only those after {oldest} "
         f"(it is at {newest}): begin with a snapshot, or watch with resync=True. "
-        "To keep more changes, raise Options(history_entries=..., history_bytes=...) on the nodes and their clients",
+        "Nodes and clients keep only changes since their start, up to Options(history_entries=..., history_bytes=...)",
         oldest,
         newest,
     )

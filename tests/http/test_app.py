@@ -362,7 +362,7 @@ def test_a_conflict(d: Dict, client: TestClient) -> None:
         response = client.post("/transaction", json=body)
         assert_problem(response, "transaction-conflict", 409)
         assert response.json()["keys"] == [compare["key"]]
-        assert f"the condition on {compare['key']!r} doesn't hold" in response.json()["detail"]
+        assert f"`compare` failed for {compare['key']!r}" in response.json()["detail"]
     assert d == {"a": 1}
 
 
