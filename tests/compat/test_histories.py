@@ -44,6 +44,7 @@ def test_the_oldest_release_keeps_a_wiped_founder_out(founders: list[Process]) -
     start_all(founders)
     old.do("set", "key", "value")
     assert equal_copies(founders) == {"key": "value"}
+    wait_until(lambda: len(old.status()["connected"]) == 2, "the old node has met both")
     intact.kill()
     wiped.kill()
     volume = wiped.path.rename(wiped.path.with_name("volume"))
@@ -63,6 +64,7 @@ def test_a_second_history_stands_aside_for_an_origin_without_a_roster(founders: 
     start_all(founders)
     old.do("set", "key", "first")
     assert equal_copies(founders) == {"key": "first"}
+    wait_until(lambda: len(old.status()["connected"]) == 2, "the old node has met both")
     old.close()
     for node in wiped:
         wipe(node)

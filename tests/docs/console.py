@@ -27,7 +27,7 @@ BLOCK = re.compile(r"^```console\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 PORT = re.compile(r"\b[89]00\d\b")
 OWN_PORTS = range(32_000, 32_768)
 """No other test uses these ports, so the port of a stopped node stays free."""
-LOOKS = re.compile(r"replidict (status|members|get|keys|locks|usage|clients)\b|curl (?!.*-X)|grep ")
+LOOKS = re.compile(r"(\w+=\S* )*replidict (status|members|get|keys|locks|usage|clients)\b|curl (?!.*-X)|grep ")
 """Commands that change nothing. They are repeated until they print what is expected, as a user would do."""
 TIMEOUT = 60.0  # how long they are repeated, in seconds
 MARK = "--- done ---"

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -130,7 +130,8 @@ def test_demo_whose_node_dies_fails(tmp_path: Path) -> None:
             assert line, "the demo ended too early"
             pids += [int(pid) for pid in re.findall(r"process (\d+)", line)]
         for pid in pids:
-            os.kill(pid, signal.SIGKILL)
+            with suppress(ProcessLookupError):  # the demo ends the other nodes once it notices
+                os.kill(pid, signal.SIGKILL)
         rest = process.stdout.read()
     assert process.returncode == 1
     assert "has ended" in rest

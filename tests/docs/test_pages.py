@@ -80,6 +80,8 @@ def test_the_pages_of_the_previous_release_still_run() -> None:
     """
     environment = os.environ | {"REPLIDICT_PAGES_OF": str(old_release.sources(old_release.PREVIOUS))}
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", f"{__file__}::test_python_blocks_run"]
+    # One example shuts APScheduler down right after a one-off job. With any store, that can crash APScheduler's thread.
+    command += ["-W", "ignore:Exception in thread APScheduler"]
     subprocess.run(command, cwd=ROOT, env=environment, check=True)
 
 

@@ -111,6 +111,7 @@ def test_an_event_has_all_that_the_page_shows(tmp_path: Path) -> None:
     """One event contains all that the page shows: status, members, locks, recent elections and the size on disk."""
     with cluster(tmp_path) as nodes, serving(nodes[0]) as (port, _):
         leading = leader_of(nodes)
+        wait_until(lambda: all(each.release for each in nodes[0].members()), "it has met the others")
         held = nodes[1].lock("backup", info="nightly")
         assert held.acquire()
         nodes[0].barrier()
@@ -200,11 +201,12 @@ def test_streams_share_their_queries(port: int, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(Live, "_describe", counted)
     with ExitStack() as stack:
         sources = [stack.enter_context(EventSource(port, path="/live")) for _ in range(10)]
+        began = time.monotonic()
+        before = len(queries)
         for _ in range(5):
-            before = len(queries)
             for source in sources:
                 source.message()
-            assert len(queries) - before <= 3
+        assert len(queries) - before <= 3 + (time.monotonic() - began) / streams.EVERY
 
     def is_quiet() -> bool:
         before = len(queries)

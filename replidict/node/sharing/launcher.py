@@ -182,7 +182,7 @@ class NodeStart:
 
 def reap(pid: int | None) -> None:
     """Reap a node process that has exited, if it is a child of this process. That happens only if this process adopts
-    orphans, as PID 1 in a container does."""
+    orphans, as PID 1 in a container does. A node process that takes longer than `PAUSE` to exit stays a zombie."""
     if sys.platform == "win32":
         return
     deadline = clock() + PAUSE

@@ -369,11 +369,13 @@ def test_killed_again_and_again(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a process be the parent of all below it")
 def test_the_first_process_of_a_container(tmp_path: Path) -> None:
-    """If the program adopts orphaned processes, as the first process in a container does, it leaves no zombie of the
-    node process."""
+    """If the program adopts orphaned processes, as the first process in a container does, it leaves no zombie of a
+    node process that exits promptly."""
     text = """
 import ctypes
 from pathlib import Path
+from replidict.node.sharing import launcher
+launcher.PAUSE = 60  # how long `reap` waits: on a busy machine, a process may take long to exit
 assert ctypes.CDLL(None).prctl(36, 1, 0, 0, 0) == 0  # PR_SET_CHILD_SUBREAPER
 d.close()
 children = Path(f"/proc/self/task/{os.getpid()}/children")

@@ -79,8 +79,7 @@ def test_uwsgi_worker_ends_whichever_thread_gets_the_signal(tmp_path: Path, opti
     """A signal stops a worker even if the system delivers it to a thread of the dict."""
     with uwsgi(tmp_path, *options) as host:
         pid = host.ask("/count", key="n")["pid"]
-        thread = max(map(int, os.listdir(f"/proc/{pid}/task")))
-        assert thread != pid
+        thread = max(set(map(int, os.listdir(f"/proc/{pid}/task"))) - {pid})
         host.await_idle()
         os.kill(thread, signal.SIGTERM)  # only one: uWSGI may hang if a second one arrives while it exits
         wait_until(lambda: f"(pid: {pid}) died" in host.log.read_text(), "it has ended", 30)
