@@ -101,6 +101,9 @@ class ReplidictJobStore(BaseJobStore):
 
     When one process adds, changes or removes a job, the schedulers of the other processes notice it at once.
 
+    If a scheduler is shut down just after it has started a one-off job, APScheduler fails to remove the job, so it may
+    run again. This happens with any store.
+
     Args:
         d: A `ReplicatedDict` or an `AsyncDict`. Or a `replidict:` URL, whose settings override the arguments. Or None
             to open a dict with `arguments`. A dict that the store has opened is closed when the scheduler is shut down.

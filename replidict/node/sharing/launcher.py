@@ -181,8 +181,8 @@ class NodeStart:
 
 
 def reap(pid: int | None) -> None:
-    """Reap a node process that has exited, if it is a child of this process. That happens only if this process adopts
-    orphans, as PID 1 in a container does. A node process that takes longer than `PAUSE` to exit stays a zombie."""
+    """Wait up to `PAUSE` for a node process to exit, and reap it. It is a child of this process only if this process
+    adopts orphans, as PID 1 in a container does. A child that exits later is left as a zombie."""
     if sys.platform == "win32":
         return
     deadline = clock() + PAUSE
