@@ -5,7 +5,7 @@ import shutil
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 
 import pytest
@@ -54,7 +54,8 @@ class Machines:
         """Cut these nodes off, and no others. Both ends of a link must know, or they would keep connecting briefly."""
         for address, d in self.nodes.items():
             unreachable = self.addresses if address in addresses else addresses
-            node_of(d).call_and_wait(partial(wire_of(d).cut, unreachable))
+            with suppress(RemovedError):  # `discover` isn't cut, so a node can learn of its removal at any time
+                node_of(d).call_and_wait(partial(wire_of(d).cut, unreachable))
 
     def a_follower(self):
         """Return the leader's dict, and the address of another voter."""
