@@ -198,7 +198,6 @@ def test_a_learned_address_of_another_cluster_is_skipped(nodes: list[Dict], tmp_
     with cluster(tmp_path / "other", 1) as [other]:
         other["k"] = "foreign"
         first = connected(address(nodes[0]))
-        first.timeout = 0.1
 
         def connect(to=None):
             """The second member's address leads to the other cluster."""
@@ -206,6 +205,7 @@ def test_a_learned_address_of_another_cluster_is_skipped(nodes: list[Dict], tmp_
 
         changes = follow(connect, key=None, prefix=None, after=None, moved=Mock())
         next(changes)
+        first.timeout = 0.1  # how long the watch looks for another node
         nodes[0].close()
         with pytest.raises(UnreachableError):
             next(changes)
@@ -240,9 +240,9 @@ def test_the_other_members_refuse_the_credentials(tmp_path: Path) -> None:
     with cluster(tmp_path, 1) as nodes:
         first = connected(address(nodes[0]))
         refused = SecurityError("the certificate has expired")
-        first.timeout = 0.1
         changes = follow(Mock(side_effect=[first, *[refused] * 9]), key=None, prefix=None, after=None, moved=Mock())
         assert next(changes).events == []
+        first.timeout = 0.1  # how long the watch looks for another node
     with pytest.raises(SecurityError, match=r"no member can be reached .*; the certificate has expired"):
         list(changes)
 
