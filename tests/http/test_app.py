@@ -459,10 +459,12 @@ def test_locks(d: Dict, client: TestClient) -> None:
 # -- the node -------------------------------------------------------------------------------------------------------
 
 
-def test_status_and_members(d: Dict, client: TestClient) -> None:
+def test_status_and_members(d: Dict, client: TestClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """/status returns the result of `status()`, and /members that of `members()`."""
-    assert d.wait_ready()  # nothing changes after this
-    assert client.get("/status").json() == json.loads(json.dumps(vars(d.status())))
+    assert d.wait_ready()
+    status = d.status()
+    monkeypatch.setattr(d, "status", lambda: status)  # its measurements, such as `gil_wait`, change even while idle
+    assert client.get("/status").json() == json.loads(json.dumps(vars(status)))
     [member] = client.get("/members").json()["members"]
     assert member["address"] == "local" and member["is_leader"] and member["voter"]
     assert set(member) == set(vars(d.members()[0]))

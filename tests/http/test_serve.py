@@ -143,7 +143,8 @@ def test_a_typo_in_peer_is_corrected(tmp_path: Path) -> None:
 
 def test_a_leader_that_is_stopped_hands_over(tmp_path: Path) -> None:
     """On SIGTERM or SIGINT, a leader transfers its leadership and exits with status 0. It can be started again."""
-    with three_served_nodes(tmp_path) as (nodes, urls):
+    # With this timeout, a busy machine causes no election.
+    with three_served_nodes(tmp_path, flags="--election-timeout 3") as (nodes, urls):
         for number in (signal.SIGTERM, signal.SIGINT):
             leading = leader_of(urls)
             assert nodes[leading].end(number) == 0

@@ -107,12 +107,15 @@ def test_a_body_that_trickles_in(hurried: None, port: int) -> None:
         assert client.problem() == "request-too-slow"
 
 
-def test_idle_connections_stay(hurried: None, port: int) -> None:
+def test_idle_connections_stay(monkeypatch: pytest.MonkeyPatch, port: int) -> None:
     """An idle connection is not treated as a slow one, even before its first request or after an early answer."""
+    monkeypatch.setattr("replidict.http.connection.CHECK_SECONDS", 0.05)
     # The first client sends nothing, the second a whole request, and the third is answered before it has sent its body.
     with clients(port, [b"", GET, put("/unknown", length=1)]) as (unused, used, early):
         assert used.answer()[1] and early.answer()[1]
         early.send(b"x")
+        assert _served(port)  # so the body has arrived, too
+        monkeypatch.setattr("replidict.http.connection.HEAD_SECONDS", 0.3)
         # Let the time limit for requests pass twice, by waiting until another client is refused as too slow.
         for _ in range(2):
             with Client(port, b"G") as slow:
@@ -501,6 +504,7 @@ def test_a_bulkhead_is_bounded() -> None:
         first = asyncio.ensure_future(bulkhead.run(lambda: work("first"), 30.0))
         second = asyncio.ensure_future(bulkhead.run(lambda: work("second"), 30.0))
         late = asyncio.ensure_future(bulkhead.run(lambda: work("late"), 0.01))
+        await asyncio.sleep(0)  # lets the three calls begin, so that the timeout of `late` starts
         await asyncio.sleep(0.05)
         with pytest.raises(Problem, match="too many"):
             await bulkhead.run(lambda: work("above"), 30.0)
