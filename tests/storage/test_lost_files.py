@@ -20,6 +20,11 @@ from tests.support.share import open_shared
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="open files can't be removed or renamed")
 
 
+def delete_directory(path):
+    # Rename it first. Otherwise the node may create `lock` again just before `rmtree` removes the directory itself.
+    shutil.rmtree(path.rename(path.with_name("deleted")))
+
+
 def replace_directory(path):
     path.rename(path.with_name("old"))
     shutil.copytree(path.with_name("old"), path)
@@ -32,7 +37,7 @@ def replace_database(path):
 
 
 LOSSES = {
-    "directory deleted": shutil.rmtree,
+    "directory deleted": delete_directory,
     "directory renamed": lambda path: path.rename(path.with_name("old")),
     "directory replaced": replace_directory,
     "database deleted": lambda path: (path / "replidict.db").unlink(),
@@ -100,7 +105,7 @@ def test_it_is_alive_but_not_ready(tmp_path):
     """
     with ReplicatedDict(tmp_path / "d") as d, TestClient(asgi(d), base_url="http://localhost") as http:
         d["k"] = "v"
-        shutil.rmtree(tmp_path / "d")
+        delete_directory(tmp_path / "d")
         wait_until(lambda: d.status().read_only is not None, "it has noticed")
         assert [http.get(path).status_code for path in ("/healthz", "/readyz", "/kv/k")] == [200, 503, 200]
         assert "replidict_read_only 1.0" in http.get("/metrics").text
@@ -114,7 +119,7 @@ def test_it_completes_no_majority(tmp_path):
         leader = leader_of(nodes)
         leader["before"] = 1
         first, second = (node for node in nodes if node is not leader)
-        shutil.rmtree(runner_of(leader).path)
+        delete_directory(runner_of(leader).path)
         wait_until(lambda: leader.status().read_only is not None, "it has noticed")
         first.set("without it", 2, timeout=60)
         second.close()
@@ -140,7 +145,7 @@ def test_a_newcomer_is_told_the_cause(tmp_path, monkeypatch, share, loss):
             for file in list(path.iterdir()):
                 file.unlink()
         else:
-            shutil.rmtree(path)
+            delete_directory(path)
         with pytest.raises(StorageError, match=CAUSE):
             open_shared(path, share=share)
         with pytest.raises(StorageError, match=CAUSE):
