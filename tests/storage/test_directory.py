@@ -8,7 +8,7 @@ import os
 import sqlite3
 import stat
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -94,7 +94,10 @@ def test_files_are_private(tmp_path: Path, request: pytest.FixtureRequest) -> No
         d.backup(tmp_path / "backup")
         ReplicatedDict.restore(tmp_path / "backup", tmp_path / "c")
         files = [path for path in tmp_path.rglob("*") if path.is_file() and not path.name.startswith("outgoing")]
-        modes = {path: stat.S_IMODE(path.stat().st_mode) for path in files}
+        modes = {}
+        for path in files:
+            with suppress(FileNotFoundError):  # a node has renamed a snapshot or a segment that it was writing
+                modes[path] = stat.S_IMODE(path.stat().st_mode)
     assert {path.name for path in modes} >= {"replidict.db", "replidict.db-wal", "mark", "lock", "backup"}
     assert {path: oct(mode) for path, mode in modes.items() if mode & 0o077} == {}
     assert stat.S_IMODE((tmp_path / "a").stat().st_mode) == 0o755
