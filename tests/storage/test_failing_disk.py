@@ -32,7 +32,6 @@ from replidict.storage.archive.replay import has_vanished
 from replidict.storage.archive.sources import open_source
 from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME, identity_of, level_of
-from replidict.storage.directory_lock import is_locked
 from replidict.storage.high_water_mark import HighWaterMark, read_mark
 from replidict.storage.write_ahead_log import WriteAheadLog, check_wal
 from tests.support.clusters import no_descriptor_left, wait_until
@@ -582,7 +581,7 @@ def test_a_killed_node_waits_for_a_reader_in_its_process(tmp_path):
         with write_ahead_log.reading_database(killed / FILE_NAME) as db:
             schema.format_of(db)
             content = pool.submit(content_of, killed)
-            wait_until(lambda: content.done() or is_locked(killed), "the node is being opened")
+            wait_until(lambda: content.done() or (killed / "lock").exists(), "the node is being opened")
             assert not wait([content], 0.3).done, content.exception()
         assert content.result() == ORDERS
 
