@@ -259,7 +259,7 @@ def run(
         with Clients(hosts, clients, pause) as load:
             account = load.account
             time.sleep(every / 2)
-            while account.elapsed < seconds - every / 2:
+            while account.elapsed < seconds - every / 2 or len(kills) < len(hosts):
                 host = hosts[len(kills) % len(hosts)]
                 of_node = rng.random() < 0.5
                 pid = kill_node(host.path) if of_node else host.kill_worker(rng)
