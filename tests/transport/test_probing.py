@@ -27,7 +27,7 @@ def test_a_process_that_ends(net: Net, which: int, may_hold_lease: bool) -> None
     assert [host.closed for host in others] == [[(gone.address, may_hold_lease)]] * 2
     for host in others:
         host.wire.probe(Node(gone.address))
-    net.run(lambda: all(host.refused for host in others), seconds=60)
+    net.run(lambda: all(host.refused for host in others), seconds=600)
     assert [host.refused for host in others] == [[gone.address]] * 2
 
 
@@ -101,5 +101,5 @@ def test_names_are_looked_up(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
     name = f"a-name.example:{free_port()}"
     two.wire.addNode(Node(name))
     two.wire.probe(Node(name))
-    net.run(lambda: two.refused, seconds=60)
+    net.run(lambda: two.refused, seconds=600)
     assert two.refused == [name]

@@ -241,6 +241,10 @@ def test_ipv6(net: Net) -> None:
     assert_all_exchange_messages(net, net.mesh(2, "plain", "[::1]"))
 
 
+WITH_LOOKUPS = 3600.0
+"""A limit for `Net.run` while other threads look up names. The net's clock runs far ahead of those threads."""
+
+
 class Names:
     """A fake resolver. It answers only while `answers` is set."""
 
@@ -295,7 +299,7 @@ def test_names_may_change_their_address(net: Net, names: Names) -> None:
     b = f"b.test:{free_port()}"
     one = net.host(a, [b])
     two = net.host(b, [a])
-    net.run(lambda: one.up and two.up)
+    net.run(lambda: one.up and two.up, seconds=WITH_LOOKUPS)
 
     # The first node stops, and starts again on 127.0.0.2.
     net.stop(one)
@@ -304,7 +308,7 @@ def test_names_may_change_their_address(net: Net, names: Names) -> None:
     names.known["a.test"] = ["127.0.0.2"]
     moved = net.host(a, [b])
     names.known["a.test"] = ["127.0.0.9", "127.0.0.2"]
-    net.run(lambda: moved.up and two.up)
+    net.run(lambda: moved.up and two.up, seconds=WITH_LOOKUPS)
     assert_all_exchange_messages(net, [moved, two])
 
 
@@ -316,11 +320,11 @@ def test_peers_reconnect_while_dns_is_down(net, names, caplog, hangs):
     b = f"b.test:{free_port()}"
     one = net.host(a, [b])
     two = net.host(b, [a])
-    net.run(lambda: one.up and two.up)
+    net.run(lambda: one.up and two.up, seconds=WITH_LOOKUPS)
     (names.answers if hangs else names.known).clear()
     one.wire.close_peer(Node(b))
     net.run(lambda: not two.up)
-    net.run(lambda: one.up and two.up)
+    net.run(lambda: one.up and two.up, seconds=WITH_LOOKUPS)
     names.answers.set()
     assert "at its last known IP address" in caplog.text
 
@@ -334,6 +338,7 @@ def test_a_hanging_resolver_blocks_nothing(net: Net, names: Names, caplog: pytes
     net.pass_time(4)
     assert warnings(caplog) == []
     net.pass_time(20)
+    wait_until(lambda: len(names.asked) >= 2, "both lookups have begun")
     assert len(names.asked) == 2
     assert [line.partition(": ")[2] for line in warnings(caplog)] == [
         "no connection to a.test:7000: its name is still being looked up"
@@ -342,7 +347,7 @@ def test_a_hanging_resolver_blocks_nothing(net: Net, names: Names, caplog: pytes
 
     # The lookups now end, and fail.
     names.answers.set()
-    net.run(lambda: len(names.asked) > 4, seconds=600)
+    net.run(lambda: caplog.text.count("can't be resolved") >= 2 and len(names.asked) > 4, seconds=WITH_LOOKUPS)
     assert len([line for line in warnings(caplog) if "can't be resolved" in line]) == 2
 
 
