@@ -7,10 +7,12 @@ import re
 import socket
 import subprocess
 import sys
+import threading
 import tomllib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -29,7 +31,7 @@ from replidict.fsm import commands as cmd
 from replidict.local_copy.proposals import Write
 from replidict.testing import Cluster, fail_next, steal_lock
 from replidict.testing.cluster import free_addresses
-from tests.support.clusters import wait_until
+from tests.support.clusters import wait_for_leader, wait_until
 from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 from tests.support.pages import python_blocks
@@ -81,6 +83,7 @@ def test_nodes_are_numbered(c: Cluster) -> None:
     """A cluster is a sequence with one dict for each node, and knows which node leads."""
     assert len(c) == 3
     assert list(c) == [c[0], c[1], c[2]]
+    wait_for_leader(c, 10)
     leader, _ = leader_and_others(c)
     assert c[leader].status().is_leader
     assert f"3 nodes, leader: {leader}" in repr(c)
@@ -190,24 +193,26 @@ def test_a_paused_node_stands_still(c: Cluster) -> None:
 def test_time_passes_at_once(c: Cluster) -> None:
     """After `clock.advance`, all nodes have removed the keys and leases that expire in that time. Other keys have that
     much less time left, and no election takes place."""
+    wait_for_leader(c, 10)  # longer than a pause of a busy machine, and shorter than the time that is skipped
     d = c[0]
+    d.barrier(timeout=60)
     term = d.status().term
-    leases = [c[i].lease(ttl=20) for i in range(3)]
+    leases = [c[i].lease(ttl=200) for i in range(3)]
     d.set("leased", 1, lease=leases[1])
-    d.set("short", 1, ttl=15)
-    d.set("long", 1, ttl=100)
+    d.set("short", 1, ttl=150)
+    d.set("long", 1, ttl=1000)
     c[2].barrier()
     watch = c[2].watch()
-    c.clock.advance(14)
+    c.clock.advance(140)
     assert set(d) == {"leased", "short", "long"}
-    c.clock.advance(1)
+    c.clock.advance(10)
     assert all(set(each) == {"leased", "long"} for each in c)
     for lease in leases:
-        lease.check()  # it was renewed when the clock stood at 14
-    c.clock.advance(21)
+        lease.check()  # it was renewed when the clock stood at 140
+    c.clock.advance(210)
     assert all(set(each) == {"long"} for each in c)
     assert all(lease.lost.is_set() for lease in leases)
-    assert 60 < (c[1].ttl("long") or 0) < 65
+    assert 600 < (c[1].ttl("long") or 0) < 650
     changes = [watch.next(timeout=60), watch.next(timeout=60)]
     assert [[(e.kind, e.key) for e in change.events] for change in changes if change] == [
         [("expire", "short")],
@@ -246,10 +251,19 @@ def test_calls_run_out_of_time_at_once(c: Cluster) -> None:
         lambda: d.lock("x").acquire(timeout=500),
         lambda: watch.next(timeout=500),
     ]
+    # A call's timeout has begun once its thread has tried to acquire the lock on which it waits.
+    locks = {}
+
+    def wait(lock: threading.Lock, blocking: bool, timeout: float) -> bool:
+        observed = Mock(wraps=lock)
+        locks[threading.get_ident()] = observed
+        return c.clock.wait(observed, blocking, timeout)
+
+    assert copy_of(d).wait == c.clock.wait
+    copy_of(d).wait = wait
     with ThreadPoolExecutor(4) as pool:
         done = [pool.submit(each) for each in calls]
-        proposals = copy_of(d).proposals
-        wait_until(lambda: len(proposals._queue) >= 3, "they wait")
+        wait_until(lambda: sum(lock.acquire.called for lock in locks.copy().values()) == 4, "they wait")
         c.clock.advance(400)
         assert not any(each.done() for each in done)
         c.clock.advance(200)
