@@ -9,8 +9,9 @@ import pytest
 from replidict import ClosedError, LeaseLost, ReplicatedDict
 from tests.support.clusters import alone, standing_still, wait_until
 from tests.support.internals import runner_of
+from tests.support.processes import stop
 
-KINDS = pytest.mark.parametrize("kind", ["embedded", "attached", "connected"])
+KINDS = pytest.mark.parametrize("kind", ["own", "attached", "connected"])
 SHARED = pytest.mark.skipif(sys.platform == "win32", reason="there is no node process")
 
 
@@ -47,7 +48,7 @@ def test_the_status_of_an_unused_dict_does_not_need_its_node(tmp_path):
     with ReplicatedDict(tmp_path / "d", share=True) as first, ReplicatedDict(tmp_path / "d", share=True) as unused:
         node_id = first.status().node_id
         pid = runner_of(first)._node_pid
-        os.kill(pid, signal.SIGSTOP)
+        stop(pid)
         try:
             status = unused.status()
         finally:
