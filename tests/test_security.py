@@ -169,10 +169,12 @@ def test_new_files_are_noticed(
     [address] = free_addresses(1)
     with ReplicatedDict[str, int](tmp_path / "d", address=address, tls=files) as d:
         first = d.status().certificate_ends
-        (tmp_path / "node.pem").write_text("half of it")
+        # Replace the file in one step each time, or the node might complain about an empty one as well.
+        (tmp_path / "new.pem").write_text("half of it")
+        os.replace(tmp_path / "new.pem", files.cert)
         wait_until(lambda: "keeps using its old certificates" in caplog.text, "it has tried to")
         assert d.status().certificate_ends == first
-        certificates.issue("node", "127.0.0.1", days=200)
+        os.replace(certificates.issue("new", "127.0.0.1", days=200).cert, files.cert)
         wait_until(lambda: d.status().certificate_ends != first, "it has read them")
         (tmp_path / "node.pem").unlink()
         d["a"] = 1

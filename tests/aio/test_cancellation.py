@@ -431,9 +431,13 @@ def test_a_cancelled_call_waits_for_its_thread_without_using_the_cpu(monkeypatch
     wait = Mock(wraps=asyncio.wait)
     monkeypatch.setattr(asyncio, "wait", wait)
 
+    def work() -> None:
+        wait_until(lambda: wait.call_count >= 2, "the task is cancelled, and waits again")
+        time.sleep(0.25)
+
     async def main() -> None:
         with anyio.move_on_after(0.01) as scope:
-            await in_thread(lambda: time.sleep(0.3))
+            await in_thread(work)
         assert scope.cancelled_caught
 
     anyio.run(main)

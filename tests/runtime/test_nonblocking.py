@@ -99,10 +99,10 @@ def test_no_other_thread_runs_meanwhile(busy):
     go = threading.Event()
     ran = []
     thread = threading.Thread(target=lambda: go.wait() and ran.append(True))
-    thread.start()
     interval = sys.getswitchinterval()
-    sys.setswitchinterval(1000)
+    sys.setswitchinterval(1000)  # first, because a thread that already waits for the GIL keeps the old interval
     try:
+        thread.start()
         go.set()
         for _ in range(20_000):
             nonblocking.send(sender, b"!")

@@ -82,8 +82,7 @@ def test_it_is_lowered_while_a_busy_program_writes(tmp_path, share):
     the GIL. The interval is restored when the writes stop, although the thread goes on computing.
     """
     with ReplicatedDict(tmp_path, share=share) as d, computing():
-        write_until(d, is_lowered, "the interval is lowered")
-        assert d.status().gil_wait > 0
+        write_until(d, lambda: is_lowered() and d.status().gil_wait > 0, "it is lowered, and the wait is shown")
         wait_until(lambda: sys.getswitchinterval() == DEFAULT_INTERVAL, "the interval is restored")
 
 

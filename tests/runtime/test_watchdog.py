@@ -4,6 +4,7 @@ import os
 import signal
 import sys
 import threading
+from unittest import mock
 
 import pytest
 from starlette.testclient import TestClient
@@ -13,6 +14,7 @@ from replidict.http import asgi
 from replidict.runtime.watchdog import INTERVAL, Sample, Watchdog
 from tests.support.clusters import wait_until
 from tests.support.hanging_disk import hanging_commit, hurry_watchdog
+from tests.support.internals import copy_of
 from tests.support.processes import stop
 from tests.support.share import node_pid, open_shared
 
@@ -20,6 +22,19 @@ from tests.support.share import node_pid, open_shared
 @pytest.fixture
 def quick_watchdog(monkeypatch):
     hurry_watchdog(monkeypatch.setattr)
+
+
+def time_out_a_write(d):
+    """Set "k" to 2, which must raise `OutcomeUnknown`. The timeout begins only when the node has sent the write."""
+    node = copy_of(d)
+    wait = node.wait
+
+    def wait_once_sent(*arguments):
+        wait_until(lambda: node.proposals.awaits_batch, "the write is sent")
+        return wait(*arguments)
+
+    with mock.patch.object(node, "wait", wait_once_sent), pytest.raises(OutcomeUnknown):
+        d.set("k", 2, timeout=0.5)
 
 
 @pytest.mark.parametrize(
@@ -62,8 +77,7 @@ def test_a_hanging_disk_is_reported_until_it_responds(tmp_path, caplog, quick_wa
     with ReplicatedDict(tmp_path / "d") as d, TestClient(asgi(d), base_url="http://localhost") as http:
         d["k"] = 1
         with hanging_commit(d):
-            with pytest.raises(OutcomeUnknown):
-                d.set("k", 2, timeout=0.5)
+            time_out_a_write(d)
             with pytest.raises(StorageError, match="stuck"):
                 d.backup(tmp_path / "backup")
             status = d.status()
@@ -82,8 +96,7 @@ def test_close_does_not_wait_for_a_hanging_disk(tmp_path, caplog, quick_watchdog
     d = ReplicatedDict(tmp_path)
     d["k"] = 1
     with hanging_commit(d):
-        with pytest.raises(OutcomeUnknown):
-            d.set("k", 2, timeout=0.5)
+        time_out_a_write(d)
         closing = threading.Thread(target=d.close)
         closing.start()
         closing.join(60)
