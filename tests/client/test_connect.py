@@ -182,9 +182,10 @@ def test_twins_would_draw_different_ids(tmp_path):
         assert isinstance(link_of(copy_of(d)).for_child().rng, random.SystemRandom)
 
 
-def test_closing_after_a_lost_connection_leaves_no_session(tmp_path):
+def test_closing_after_a_lost_connection_leaves_no_session(tmp_path, monkeypatch):
     """After a client has reconnected, `close` leaves no session in the cluster: neither the old one, nor the new one
     that was opened to close it."""
+    monkeypatch.setattr("replidict.local_copy.runner.REVOKE_TIMEOUT", LONG)  # for a busy machine
     with single_node(tmp_path / "n") as (node, address):
         with connect(address) as d:
             d["a"] = 1

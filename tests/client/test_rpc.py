@@ -268,6 +268,17 @@ def under_way(node: Dict) -> int:
     return sum(len(client.under_way) for client in list(wire_of(node).clients._clients.values()))
 
 
+def request_until_begun(client: Client, *request: Any) -> None:
+    """Send a request. Repeat it if its short timeout passes before a thread of the node has begun it."""
+    for _ in range(20):
+        try:
+            client.request(*request)
+            return
+        except ReplidictError as error:
+            if "too busy to begin" not in str(error):
+                raise
+
+
 def test_every_request_is_handled(tmp_path: Path) -> None:
     """Each request declares its answer and has a handler, except for the one that the node's thread answers."""
     requests = set(get_args(msg.Request))
@@ -281,13 +292,14 @@ def test_without_a_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     if more writes wait than it has threads."""
     key = encode_key("key")
     write = partial(msg.SetRequest, key=key, value=key)
-    with without_a_quorum(tmp_path) as node, ExitStack() as stack, client_of(node, timeout=0.3) as client:
+    with without_a_quorum(tmp_path) as node, ExitStack() as stack, client_of(node) as client:
+        client.timeout = 0.3  # only for the requests: connecting may take longer
         with pytest.raises(NotCommitted, match="not applied and never will be"):
-            client.request(write)
+            request_until_begun(client, write)
         with pytest.raises(ReadTimeout):
-            client.request(msg.GetRequest, key, True)
+            request_until_begun(client, msg.GetRequest, key, True)
         with pytest.raises(NotCommitted, match="no leader could be reached"):
-            client.request(msg.JoinRequest, "127.0.0.1:1", "0" * 32, True, *THIS)
+            request_until_begun(client, msg.JoinRequest, "127.0.0.1:1", "0" * 32, True, *THIS)
 
         # Twenty writes occupy all 16 threads of the node's pool, and four of them are queued.
         waiting = [stack.enter_context(client_of(node, timeout=600)) for _ in range(20)]
