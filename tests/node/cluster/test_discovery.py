@@ -200,13 +200,14 @@ def test_a_function_that_hangs_is_reported_and_does_not_block_close(start, monke
     """If a `discover=` function hangs, the node says so in its status, and `close` doesn't wait for the function."""
     monkeypatch.setattr(discover_source, "LOOKUP_TIMEOUT", 0.05)
     released = threading.Event()
-    calls = count()
+    calls = []
     try:
-        with start(*free_addresses(1), lambda: (next(calls), released.wait()), voter_count=1) as d:
+        with start(*free_addresses(1), lambda: (calls.append(None), released.wait()), voter_count=1) as d:
+            wait_until(lambda: bool(calls), "the function is called")
             assert_waits_for(d, "has not returned within")
     finally:
         released.set()
-    assert next(calls) == 1  # the function was called only once
+    assert len(calls) == 1
 
 
 @pytest.mark.parametrize("share", [False, True])

@@ -21,7 +21,7 @@ from replidict.messages.peer_messages import NUMBER_MAX
 from replidict.node.cluster import supersede_notifier
 from replidict.raft import elections
 from replidict.runtime import fork_hooks
-from tests.support.clusters import Dict, cluster, free_addresses, leader_of, wait_until, wire_of
+from tests.support.clusters import Dict, cluster, free_addresses, leader_of, wait_for_leader, wait_until, wire_of
 from tests.support.command import recover
 from tests.support.concurrency import in_child
 from tests.support.internals import copy_of, runner_of
@@ -44,6 +44,13 @@ class OldCluster:
     def open(self, number: int, directory: str | None = None, **more: Any) -> Dict:
         how = {"address": self.addresses[number], "timeout": 30.0, **self._arguments, **more}
         return self._stack.enter_context(ReplicatedDict(self.root / (directory or f"n{number}"), **how))
+
+    def open_majority(self, first: int, second: int) -> list[Dict]:
+        """Open two old members while the founder runs. The second is opened once the founder has found the first.
+        Otherwise they would elect a leader if a busy machine held up the founder for an election timeout."""
+        member = self.open(first)
+        wait_until(lambda: copy_of(member).engine.elections.abstains, "the first one knows of the recovery")
+        return [member, self.open(second)]
 
     def recover(self, *options: str) -> None:
         """Create a new cluster from the directory of the first node."""
@@ -90,7 +97,8 @@ def test_a_majority_that_comes_back_stops(tmp_path: Path, stack: ExitStack, capl
     assert founder.wait_ready(30)
     assert sum(isinstance(each, supersede_notifier.SupersedeNotifier) for each in runner_of(founder)._helpers) == 2
     caplog.set_level(logging.INFO)
-    old_members = [old.open(1), old.open(2)]
+    assert supersede_notifier.POLL_INTERVAL < 1, "the founder looks for old members within an election timeout"
+    old_members = old.open_majority(1, 2)
     wait_until_stopped(*old_members)
     new_cluster_id = founder.status().cluster_id
     for number, node in enumerate(old_members, 1):
@@ -232,7 +240,7 @@ def test_a_founder_that_was_recovered_and_moved_knows_them_all(tmp_path: Path, s
     (tmp_path / "n0").rename(tmp_path / "moved")
     (tmp_path / "copy").rename(tmp_path / "n0")
     founder = old.open(0, "moved", address=elsewhere)
-    back = [old.open(0), old.open(1)]
+    back = old.open_majority(0, 1)
     wait_until_stopped(*back)
     with pytest.raises(RemovedError, match=f"continues as {founder.status().cluster_id}, created by {elsewhere}"):
         back[0]["k"]
@@ -277,6 +285,7 @@ def test_repeated_reports_are_logged_once(tmp_path: Path, caplog: pytest.LogCapt
     certificates = Certificates(tmp_path)
     with cluster(tmp_path, **security_arguments("secret", certificates)) as nodes:
         nodes[0]["k"] = 1
+        wait_for_leader(nodes)
         status = nodes[0].status()
         address = str(status.address)
         cluster_id = str(status.cluster_id)
