@@ -247,15 +247,22 @@ def test_the_copy_is_the_state(tmp_path: Path) -> None:
         with open_shared(path) as late:
             late.barrier()  # the copy is loaded on first use
             nodes: list[DictCopy] = [copy_of(d) for d in (host, early, late)]
-            wait_until(lambda: len({node.machine.applied_index for node in nodes}) == 1, "all have applied the same")
-            first, *others = (node.call_and_wait(partial(_state, node)) for node in nodes)
+            states: list[tuple[object, ...]] = []
+
+            def read_at_one_index() -> bool:
+                """Read the states. Returns False if one lags, or a lease was renewed between two reads."""
+                states[:] = [node.call_and_wait(partial(_state, node)) for node in nodes]
+                return len({applied_index for applied_index, *_ in states}) == 1
+
+            wait_until(read_at_one_index, "all have applied the same")
+            first, *others = states
             assert others == [first, first]
 
 
 def _state(node: DictCopy) -> tuple[object, ...]:
     machine = node.machine
     counters = machine.applied_index, machine.revision, machine.next_position
-    return counters, list(machine.items.items()), dict(machine.sessions), dict(machine.system_rows.pairs())
+    return *counters, list(machine.items.items()), dict(machine.sessions), dict(machine.system_rows.pairs())
 
 
 def _begin_watch(d: Dict) -> None:
