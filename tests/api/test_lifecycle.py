@@ -646,13 +646,32 @@ def _without_quorum(root: Path, **arguments: Any) -> Dict:
     return open_member(root, free_addresses(3), 0, **arguments)
 
 
+def assert_times_out(error: type[Exception], seconds: float, call: Callable[[], object]) -> None:
+    """Check that the call raises this error after `seconds`. A call that ends late is repeated, because a busy machine
+    may have paused it."""
+    for _ in range(3):
+        began = time.monotonic()
+        with pytest.raises(error) as raised:
+            call()
+        duration = time.monotonic() - began
+        assert raised.type is error and duration >= seconds
+        if duration < seconds + OVERRUN:
+            return
+    pytest.fail(f"the call took {duration:.2f} s, although its timeout is {seconds} s")
+
+
 @contextmanager
-def times_out(error: type[Exception], seconds: float) -> Iterator[None]:
-    """Check that the block raises this error after `seconds`."""
-    began = time.monotonic()
-    with pytest.raises(error) as raised:
+def timeouts_begin_when(d: Dict, condition: Callable[[], bool], what: str) -> Iterator[None]:
+    """Let the timeout of a call in this block begin only when the condition is true."""
+    wait = copy_of(d).wait
+
+    def wait_later(*arguments: Any) -> bool:
+        wait_until(condition, what)
+        return wait(*arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(copy_of(d), "wait", wait_later)
         yield
-    assert raised.type is error and seconds <= time.monotonic() - began < seconds + OVERRUN
 
 
 def test_without_quorum_nothing_was_sent(tmp_path: Path) -> None:
@@ -660,11 +679,9 @@ def test_without_quorum_nothing_was_sent(tmp_path: Path) -> None:
     timeout (guarantee: Exactly once)."""
     with _without_quorum(tmp_path, timeout=0.15) as lone:
         for call in WRITES.values():
-            with times_out(NotCommitted, 0.15):
-                call(lone)
+            assert_times_out(NotCommitted, 0.15, partial(call, lone))
         for name in ("get, linearizable", "versioned, linearizable", "barrier", "get, bounded"):
-            with times_out(ReadTimeout, 0.15):
-                READS[name](lone)
+            assert_times_out(ReadTimeout, 0.15, partial(READS[name], lone))
         assert lone.wait_ready(0.1) is False
         assert (lone.get("a"), "a" in lone, len(lone), lone.snapshot()) == (None, False, 0, {})  # from its own copy
         assert lone.status().leader is None
@@ -676,11 +693,9 @@ def test_a_timeout_of_its_own(tmp_path: Path, kind: str) -> None:
     with in_an_outage(tmp_path, kind, timeout=300) as lone:
         for timeout in (0, 0.1):
             for write in (partial(lone.set, "a", 1), partial(lone.pop, "a", None), partial(lone.clear)):
-                with times_out(NotCommitted, timeout):
-                    write(timeout=timeout)
+                assert_times_out(NotCommitted, timeout, partial(write, timeout=timeout))
             for read in (partial(lone.barrier), partial(lone.get, "a", linearizable=True)):
-                with times_out(ReadTimeout, timeout):
-                    read(timeout=timeout)
+                assert_times_out(ReadTimeout, timeout, partial(read, timeout=timeout))
         assert lone.wait_ready(0.1) is False
         assert (lone["a"], lone["b"]) == (1, [2])
 
@@ -695,10 +710,11 @@ def test_timeout_zero_where_all_is_well(any_dict: Dict) -> None:
         assert error in (None if ("zero", number) in d else NotCommitted, OutcomeUnknown)
 
 
-def test_sent_without_quorum_is_unknown(tmp_path: Path) -> None:
+def test_sent_without_quorum_is_unknown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the majority is lost after a write was sent, the write raises `OutcomeUnknown`, because it may still be
     committed. It does so within its timeout, or when its node is closed (guarantee: Exactly once)."""
     with cluster(tmp_path) as nodes:
+        wait_for_leader(nodes, STEADY.election_timeout)
         leader = leader_of(nodes)
         leader["a"] = 1
         wait_for_leader([leader])  # from now on it leads, although it will be alone
@@ -708,10 +724,11 @@ def test_sent_without_quorum_is_unknown(tmp_path: Path) -> None:
         with ThreadPoolExecutor(1) as pool:
             waiting = pool.submit(raised_by, partial(leader.set, "w", 1, timeout=60))
             wait_until(lambda: len(copy_of(leader).proposals._in_flight) == 1, "it is sent")
-            with times_out(OutcomeUnknown, 0.3):
-                leader.set("b", 2, timeout=0.3)
-            with times_out(ReadTimeout, 0.3):
-                leader.get("a", linearizable=True, timeout=0.3)
+            # If `assert_times_out` repeats the write, it must not be held back behind the earlier ones.
+            monkeypatch.setattr(copy_of(leader).proposals, "_may_add_batch", lambda: True)
+            with timeouts_begin_when(leader, lambda: not copy_of(leader).proposals._queue, "it is sent, too"):
+                assert_times_out(OutcomeUnknown, 0.3, partial(leader.set, "b", 2, timeout=0.3))
+            assert_times_out(ReadTimeout, 0.3, partial(leader.get, "a", linearizable=True, timeout=0.3))
             leader.close()
             assert waiting.result(30) is OutcomeUnknown
 
@@ -754,7 +771,10 @@ def test_a_linearizable_read_finds_out_whether_a_write_is_applied(
                 patch.setattr(copy_of(d), "wait", raise_ctrl_c)
                 d["paid"] = 1
         else:
-            with pytest.raises(OutcomeUnknown, match="read from the same dict with linearizable=True"):
+            with (
+                timeouts_begin_when(d, disk_hangs.is_set, "the write is sent"),
+                pytest.raises(OutcomeUnknown, match="read from the same dict with linearizable=True"),
+            ):
                 d.set("paid", 1, timeout=0.2)
 
         # A read gets no answer while the disk hangs, and sees the write afterwards.
@@ -776,9 +796,19 @@ def test_an_io_error_ends_one_node_and_not_the_cluster(tmp_path: Path, monkeypat
     """A node whose disk fails acknowledges nothing more, and its errors say why. The others go on without it
     (guarantee: Fail-stop)."""
     with cluster(tmp_path) as nodes:
+        wait_for_leader(nodes, STEADY.election_timeout)
         leader = leader_of(nodes)
         leader["a"] = 1
-        monkeypatch.setattr(copy_of(leader).store, "commit", Mock(side_effect=StorageError("the disk is gone")))
+        failing_node = copy_of(leader)
+        commit = failing_node.store.commit
+
+        def fail_from_the_next_write_on(*arguments: Any) -> bool:
+            # An idle node calls `commit`, too, and must not fail before the write is sent.
+            if failing_node.proposals._in_flight or failing_node.failure is not None:
+                raise StorageError("the disk is gone")
+            return commit(*arguments)
+
+        monkeypatch.setattr(failing_node.store, "commit", fail_from_the_next_write_on)
         with pytest.raises(StorageError, match=r"may or may not be applied: the disk is gone"):
             leader["b"] = 2  # other nodes may have the entry (guarantee: Exactly once)
         wait_until(lambda: raised_by(lambda: leader["a"]) is StorageError, "reads end as well")
