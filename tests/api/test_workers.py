@@ -755,7 +755,9 @@ def test_a_worker_outlasts_a_minute_without_a_majority_and_a_failover(start):
     the old leader is killed. Each job needs only one attempt."""
     seen = []
     with Cluster(timeout=60) as cluster:
-        worker_node, old_leader, third_node = ((cluster.leader() + step) % 3 for step in (1, 0, 2))
+        old_leader = cluster.leader()
+        worker_node = (old_leader + 1) % 3
+        third_node = (old_leader + 2) % 3
         d = cluster[worker_node]
         with start(d, lambda job: seen.append((job.value, job.attempts)), {"max_attempts": 1}, concurrency=2) as worker:
             wait_for_idle_slots(d, 2)
