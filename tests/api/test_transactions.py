@@ -596,16 +596,16 @@ def test_a_process_requests_a_lock_once(d: Dict, monkeypatch: pytest.MonkeyPatch
             begun.set()
             wait_until(lambda: d.locks()[0].waiters > 0, "a transaction waits")
             time.sleep(1)
-            waiters.append(d.locks()[0].waiters)
+            # If a pause has cost the request its lease, it takes a moment until a new request has replaced it.
+            wait_until(lambda: d.locks()[0].waiters == 1, "there is exactly one request", timeout=10)
 
     def increment() -> None:
         assert begun.wait(60)
         d.transact(lambda t: t.set("a", t["a"] + 1), timeout=60)
 
     begun = threading.Event()
-    waiters = list[int]()
     in_threads(hold, increment, increment, increment)
-    assert (waiters, d["a"]) == ([1], 3)
+    assert d["a"] == 3
 
 
 def test_a_turn_that_does_not_end_holds_up_nobody(d: Dict) -> None:
