@@ -257,9 +257,11 @@ def test_a_signal_handler_may_close_what_waits(d: Dict) -> None:
 
     before = signal.signal(signal.SIGALRM, handle)
     try:
-        signal.setitimer(signal.ITIMER_REAL, 0.05)
+        # Repeat the signal, because Python misses one that comes just before the thread waits.
+        signal.setitimer(signal.ITIMER_REAL, 0.05, 5)
         assert list(watch) == []
     finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
 
 
