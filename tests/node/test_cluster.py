@@ -23,6 +23,7 @@ from replidict.raft import replication
 from replidict.runtime.gil import HAS_GIL
 from replidict.storage.high_water_mark import HighWaterMark
 from tests.support.clusters import (
+    STEADY,
     Dict,
     cluster,
     credentials,
@@ -34,6 +35,7 @@ from tests.support.clusters import (
     wait_for_leader,
     wait_until,
 )
+from tests.support.concurrency import raised_by
 from tests.support.internals import copy_of
 
 
@@ -42,6 +44,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Dict]]:
     """One cluster for all tests that don't harm it."""
     with cluster(tmp_path_factory.mktemp("cluster"), timeout=60) as opened:
         wait_until(lambda: all(len(node.status().connected) == 2 for node in opened), "all are connected")
+        wait_for_leader(opened, STEADY.election_timeout)
         yield opened
 
 
@@ -205,6 +208,8 @@ def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, st
 
     addresses = free_addresses(3)
     nodes = open_all(tmp_path, addresses, stack)
+    catch_up(nodes)
+    wait_for_leader(nodes, STEADY.election_timeout)
     leader = leader_of(nodes)
     number = [node is leader for node in nodes].index(True)
     leader["a"] = "old"
@@ -212,8 +217,8 @@ def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, st
     for node in nodes:
         if node is not leader:
             node.close()
-    with pytest.raises(OutcomeUnknown):
-        leader.set("a", "new", timeout=0.2)
+    write = partial(leader.set, "a", "new", timeout=0.2)  # a busy node may not get to it in time
+    wait_until(lambda: raised_by(write) is OutcomeUnknown, "the write is in the leader's log")
     leader.close()
     how: dict[str, Any] = {"share": True, "timeout": 60} if share else {"timeout": 0.2}
     reopened = stack.enter_context(open_member(tmp_path, addresses, number, **how))

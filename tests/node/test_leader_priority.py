@@ -7,7 +7,7 @@ import pytest
 
 from replidict import ReplicatedDict
 from replidict.testing.cluster import free_addresses
-from tests.support.clusters import node_of, wait_until
+from tests.support.clusters import STEADY, leader_of, node_of, wait_for_leader, wait_until
 
 
 def test_the_preferred_node_leads_until_its_disk_gets_slow(tmp_path, monkeypatch, caplog):
@@ -15,12 +15,15 @@ def test_the_preferred_node_leads_until_its_disk_gets_slow(tmp_path, monkeypatch
     next priority, and logs why. No write fails in the meantime."""
     addresses = free_addresses(3)
     with ExitStack() as stack:
-        tie_breaker, other, preferred = (
+        nodes = [
             stack.enter_context(
                 ReplicatedDict(tmp_path / str(n), address=address, peers=addresses, leader_priority=n, timeout=60)
             )
             for n, address in enumerate(addresses)
-        )
+        ]
+        tie_breaker, other, preferred = nodes
+        leader_of(nodes)
+        wait_for_leader(nodes, STEADY.election_timeout)  # or a pause could move leadership by an election
         wait_until(lambda: preferred.status().is_leader, "the highest priority leads")
 
         # Delay each of the leader's commits by 0.1 seconds, and keep writing until another node leads.
