@@ -149,16 +149,19 @@ def test_room_is_left_on_the_nodes_own_disk(tmp_path: Path) -> None:
         assert len(restored(tmp_path / "elsewhere", tmp_path / "r")) == 13
 
 
-def test_a_damaged_row_stops_the_node(d: Dict, tmp_path: Path) -> None:
+def test_a_damaged_row_stops_the_node(tmp_path: Path) -> None:
     """A backup that finds the node's own database damaged fails, and the node stops with the same error."""
-    d.backup(tmp_path / "good")
-    damage_a_row(tmp_path / "d")
-    with pytest.raises(StorageError, match=rf"{FILE_NAME}.*checksum of state row 1 is wrong.*has stopped"):
-        d.backup(tmp_path / "b")
-    wait_until(lambda: d.status().role == "stopped", "the node has stopped")
-    with pytest.raises(StorageError, match="checksum"):
-        d["k"] = 1
-    assert names_in(tmp_path) == ["d", "good"]
+    options = Options(scrub_bytes_per_second=0)  # or the background check could find the damage first
+    with ReplicatedDict[str, int](tmp_path / "d", options=options) as d:
+        d.update(a=1, b=2)
+        d.backup(tmp_path / "good")
+        damage_a_row(tmp_path / "d")
+        with pytest.raises(StorageError, match=rf"{FILE_NAME}.*checksum of state row 1 is wrong.*has stopped"):
+            d.backup(tmp_path / "b")
+        wait_until(lambda: d.status().role == "stopped", "the node has stopped")
+        with pytest.raises(StorageError, match="checksum"):
+            d["k"] = 1
+        assert names_in(tmp_path) == ["d", "good"]
 
 
 @pytest.mark.parametrize("during", ["the copy", "the check"])
