@@ -61,6 +61,8 @@ def test_no_long_loop_is_silent(d, monkeypatch, prepare, act):
     # Use small batches, and trace the lines that the node's thread runs.
     monkeypatch.setattr(long_work, "BATCH_SIZE", 20)
     monkeypatch.setattr(node.machine.coordination, "limit", 20)
+    # After `clear`, the node deletes the deadlines in the background. They must not pile up for one write.
+    monkeypatch.setattr("replidict.storage.state.state_table.GATHER_ENTRIES", 20)
     monkeypatch.setattr(RaftNode, "step", step)
     monkeypatch.setattr(node.engine, "keep_alive", lambda: silences.append(0))
     node.call_and_wait(lambda: sys.settrace(count))
