@@ -81,13 +81,14 @@ class NodeStart:
         self._output = b""
         self._discover = discover_answers(source or list)
         self._lookup: CallInThread[bytes] | None = None
-        self._channel = open_closed_in_child(_Channel)
         try:
-            self._spawn(command)
-            self._send_setup(directory.lock.descriptors, settings)
-        except BaseException:
-            self._channel.close()
-            raise
+            self._channel = open_closed_in_child(_Channel)
+            try:
+                self._spawn(command)
+                self._send_setup(directory.lock.descriptors, settings)
+            except BaseException:
+                self._channel.close()
+                raise
         finally:
             directory.lock.handed_over()
 

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
+from itertools import count
 from operator import methodcaller
 from pathlib import Path
 from typing import Any
@@ -29,6 +30,7 @@ from replidict.messages import copy_messages as msg
 from replidict.node.raft_node import RaftNode
 from replidict.node.serving import copy_feed
 from replidict.storage import disk_space
+from replidict.storage.directory_lock import is_locked
 from replidict.transport import unix
 from replidict.transport.framing import frame
 from replidict.version import LEVEL
@@ -242,6 +244,21 @@ def test_no_descriptor_left(tmp_path: Path, caplog: pytest.LogCaptureFixture) ->
             wait_until(lambda: "Too many open files" in caplog.text, "it has noticed")
         assert waiting.result() > 0
         assert d["n"] == 3
+
+
+def test_a_failed_start_leaves_the_directory_unlocked(tmp_path: Path) -> None:
+    """However few file descriptors a program had left when it failed to start the node, it can try again."""
+    for left in count():
+        try:
+            with no_descriptor_left(but=left):
+                open_shared(tmp_path, timeout=WITHIN).close()
+        except (ReplidictError, OSError) as error:
+            message = str(error)
+        else:
+            break
+        assert "Too many open files" in message
+        wait_until(lambda: not is_locked(tmp_path), "the directory is unlocked", WITHIN)
+    assert left > 3
 
 
 def only_sending(d: Dict) -> AbstractContextManager[None]:
