@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import _thread
 import socket
-import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -251,7 +250,8 @@ def test_a_node_that_closes_half_way(
 def client_threads(node: Dict) -> list[str]:
     """The names of the threads that serve the node's clients."""
     address = node.status().address
-    return [thread.name for thread in threading.enumerate() if thread.name.startswith(f"replidict {address} ")]
+    names = threads._names.copy().values()  # `threading.enumerate` misses threads that the node's thread has started
+    return [name for name in names if name.startswith(f"replidict {address} ")]
 
 
 def exercise_new_client(node: Dict) -> None:
