@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from functools import lru_cache
+from math import inf
 from pathlib import Path
 
 import pytest
@@ -123,6 +124,14 @@ def quick_collections() -> None:
     Otherwise, it would get slower with every import, cache and report."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def no_blame_on_pauses() -> Iterator[None]:
+    """Keep errors from blaming a busy machine's pause, because tests match the cause that they have brought about."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("replidict.runtime.pauses.SHORTEST", inf)
+        yield
 
 
 @pytest.fixture(autouse=True)

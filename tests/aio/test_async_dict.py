@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from decimal import Decimal
-from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -324,10 +323,9 @@ def test_a_loop_that_is_closed_with_calls_under_way(d: Dict, a: Async) -> None:
     assert d.status().watchers == 0
 
 
-def test_there_is_no_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_there_is_no_leader(tmp_path: Path) -> None:
     """Without a leader, coroutines raise the same errors as blocking calls when their timeout expires. A cancelled
     write is still applied if a leader appears before its timeout, and otherwise never."""
-    monkeypatch.setattr("replidict.runtime.pauses.SHORTEST", inf)  # or the errors may blame a busy machine's pause
     addresses = free_addresses(2)
 
     async def main(a: Async) -> None:

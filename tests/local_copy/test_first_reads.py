@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import contextmanager
-from math import inf
 
 import pytest
 
@@ -166,11 +165,10 @@ def test_a_watch_whose_timeout_ends_takes_a_snapshot_of_the_copy(tmp_path, stopp
 
 
 @pytest.mark.usefixtures("long_leader_wait")
-def test_a_linearizable_read_does_not_fall_back(tmp_path, caplog, monkeypatch):
+def test_a_linearizable_read_does_not_fall_back(tmp_path, caplog):
     """Without a majority, a linearizable read raises `ReadTimeout`. The copy stays unconfirmed, so plain reads still
     wait for a leader.
     """
-    monkeypatch.setattr("replidict.runtime.pauses.SHORTEST", inf)  # or the errors may blame a busy machine's pause
     with member(tmp_path, free_addresses(3), 0) as d:
         for read in (d.get, d.get_many, d.versioned):
             with pytest.raises(ReadTimeout, match="majority"):

@@ -32,6 +32,11 @@ def logged(caplog, words):
     return next(each.getMessage() for each in caplog.records if words in each.getMessage())
 
 
+@pytest.fixture(scope="module")
+def no_blame_on_pauses():
+    """Override the fixture of `conftest.py`, so that errors do blame pauses."""
+
+
 @pytest.fixture(autouse=True)
 def own_pauses(monkeypatch):
     """Keep the pauses of one test from being blamed in the next."""
