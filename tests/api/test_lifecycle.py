@@ -866,9 +866,9 @@ def test_close_returns_on_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureF
     d: Dict = ReplicatedDict(tmp_path)
     d["key"] = "value"
     # Fake a snapshot that is being received. Its file has buffered data, which /dev/full refuses when the file is
-    # closed.
+    # closed. It is far ahead of the log, so that the node doesn't drop it earlier.
     snapshots = copy_of(d).engine.snapshots
-    incoming = _Incoming(Peer("a:1"), SnapshotChunk(1, 1, 1, "a", 1, b"", 0, b""), tmp_path / INCOMING)
+    incoming = _Incoming(Peer("a:1"), SnapshotChunk(1, 1000, 1, "a", 1, b"", 0, b""), tmp_path / INCOMING)
     incoming.file.close()
     incoming.file = open("/dev/full", "wb")  # type: ignore[assignment]  # noqa: SIM115
     incoming.file.write(b"what does not fit")

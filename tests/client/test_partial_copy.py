@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import shutil
 import sys
 import time
 import uuid
@@ -36,6 +35,7 @@ from tests.support.aio import in_a_loop, until
 from tests.support.clusters import QUICK, alone, credentials, free_addresses, set_timeout, standing_still, wait_until
 from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of, runner_of
+from tests.support.storage import delete_directory
 
 ONLY_POSIX = pytest.mark.skipif(sys.platform == "win32", reason="there is no fork, and open files can't be removed")
 
@@ -421,7 +421,7 @@ def test_a_node_that_has_lost_its_files_still_answers_plain_reads(tmp_path):
     data = {f"key {number}": bytes(100_000) for number in range(10)}
     with alone(tmp_path / "d", "attached-none", timeout=10) as d:
         d.update(data)
-        shutil.rmtree(tmp_path / "d")
+        delete_directory(tmp_path / "d")
         wait_until(lambda: d.status().read_only is not None, "it has noticed")
         assert d["key 1"] == data["key 1"] and d.snapshot() == data
         for call in (d.barrier, lambda: d.get("key 1", linearizable=True), lambda: d.set("key 1", 2)):

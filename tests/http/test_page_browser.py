@@ -358,6 +358,7 @@ def test_the_page_says_when_its_node_is_gone(d: Dict, chromium: webdriver.Chrome
             assert browser.texts("#notice") == [""]
             d.close()
             browser.shows("#notice", "This node has stopped")
+        chromium.get("about:blank")  # or the page keeps trying to connect, and logs each failure
         assert all("ERR_" in each for each in browser.complaints()), "only lost connections are logged"
 
 

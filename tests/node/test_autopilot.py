@@ -15,6 +15,7 @@ from replidict import Options, RemovedError, ReplicatedDict
 from replidict.contrib.prometheus import Collector
 from tests.support.clusters import credentials, free_addresses, leader_of, node_of, wait_until, wire_of
 from tests.support.command import inspect, stdout_of
+from tests.support.storage import delete_directory
 
 pytestmark = pytest.mark.slow
 
@@ -244,7 +245,7 @@ def test_a_running_node_without_files_is_replaced(machines, caplog):
     They demote it and then forget it."""
     machines.add(1)
     d, address = machines.a_follower()
-    shutil.rmtree(machines.path(address))
+    delete_directory(machines.path(address))
     wait_for_actions(d, address, "demoted", "forgotten")
     assert f"no connection to {address}: it refuses this node: {address} has left the cluster" in caplog.text
     assert f"is no member of the cluster that {address} is in" not in caplog.text

@@ -16,13 +16,9 @@ from tests.support.clusters import alone, cluster, leader_of, wait_until
 from tests.support.command import stdout_of
 from tests.support.internals import runner_of
 from tests.support.share import open_shared
+from tests.support.storage import delete_directory
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="open files can't be removed or renamed")
-
-
-def delete_directory(path):
-    # Rename it first. Otherwise the node may create `lock` again just before `rmtree` removes the directory itself.
-    shutil.rmtree(path.rename(path.with_name("deleted")))
 
 
 def replace_directory(path):

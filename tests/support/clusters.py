@@ -71,6 +71,7 @@ Opener = Callable[..., Dict]
 def opener(path: Path, kind: str, **arguments: Any) -> Iterator[Opener]:
     """Yield a function that opens a dict of this kind. If the kind is "attached" or "connected", a single node runs
     meanwhile, which the dict uses as one in another process would. Only a node with a connected dict has a network."""
+    assert kind in KINDS
     if kind == "own":
         yield partial(ReplicatedDict, path, **arguments)
         return

@@ -201,6 +201,11 @@ class Failing:
         return getattr(self._connection, name)
 
 
+def delete_directory(path: Path) -> None:
+    """Delete the directory of a running node. It is renamed first, or the node could create `lock` in it again."""
+    shutil.rmtree(path.rename(path.with_name("deleted")))
+
+
 def whole_or_error(path: Path, expected: tuple[Any, ...]) -> str:
     """Open a node. Returns "whole" if everything is there. Otherwise returns the error, which must name the file and
     say what to do."""

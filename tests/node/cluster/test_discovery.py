@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import shutil
 import signal
 import socket
 import sys
@@ -30,6 +29,7 @@ from tests.support.internals import runner_of
 from tests.support.platforms import needs_many_loopbacks
 from tests.support.processes import Process
 from tests.support.serving import run
+from tests.support.storage import delete_directory
 from tests.support.wire import SECRET
 
 
@@ -273,7 +273,7 @@ def test_a_waiting_node_whose_files_were_deleted_promises_nothing(start, tmp_pat
     first, second = addresses
     d = start(first, addresses, "node", voter_count=2)
     assert_waits_for(d, second)
-    shutil.rmtree(tmp_path / "node")
+    delete_directory(tmp_path / "node")
     wait_until(lambda: d.status().read_only is not None, "it has noticed")
     assert_waits_for(start(second, addresses, voter_count=2), first, "its files were deleted")
 
