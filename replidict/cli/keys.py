@@ -7,7 +7,7 @@ import re
 import stat
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
 import click
@@ -391,13 +391,14 @@ def watch(
     encoded_key = None if key is None else encode_key(read(key, literal_key))
     nodes = nodes_of(click.get_current_context().params["node"])
     addresses = nodes if isinstance(nodes, list) else []
+    changes = follow(connect, key=encoded_key, prefix=prefix, after=after, moved=moved, addresses=addresses)
     try:
-        changes = follow(connect, key=encoded_key, prefix=prefix, after=after, moved=moved, addresses=addresses)
-        for revision, events in changes:
-            if not as_json:
-                _print(revision, events, literal)
-            elif events:
-                print_json({"revision": revision, "events": [_for_scripts(event) for event in events]})
+        with closing(changes):
+            for revision, events in changes:
+                if not as_json:
+                    _print(revision, events, literal)
+                elif events:
+                    print_json({"revision": revision, "events": [_for_scripts(event) for event in events]})
     except UnreachableError:
         if not isinstance(nodes, list):  # it is the node of a directory
             nodes.explain_loss()

@@ -6,7 +6,7 @@ import random
 import socket
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from math import inf
@@ -539,7 +539,7 @@ def follow(
     after: int | None,
     moved: Callable[[str, str], object],
     addresses: Sequence[str] = (),
-) -> Iterator[Seen]:
+) -> Generator[Seen]:
     """Watch for changes, and yield them as they happen. The first `Seen` has no events, only the revision at which the
     watch begins.
 

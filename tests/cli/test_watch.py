@@ -232,7 +232,8 @@ def test_it_goes_on_with_another_given_address(tmp_path: Path, monkeypatch: pyte
         leader = leader_of(nodes)
         first, second = [node for node in nodes if node is not leader]
         done = run(f"{address(first)},{address(second)}", "watch")
-    assert done.exit_code == 42, done.output
+        assert done.exit_code == 42, done.output
+        wait_until(lambda: not wire_of(second).clients._clients, "the command has closed its connection", 30)
 
 
 def test_the_other_members_refuse_the_credentials(tmp_path: Path) -> None:
