@@ -237,7 +237,7 @@ def test_a_node_that_closes_half_way(
     next(parts)
     wait_until(lambda: has_full_send_queue(node), "the queue is full")
     node.close()
-    assert client_threads(node) == []
+    wait_until(lambda: client_threads(node) == [], "the threads are gone")
     with pytest.raises(ReplidictError, match="lost"):
         list(parts)
     assert not backup_files(node)

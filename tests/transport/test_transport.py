@@ -322,9 +322,10 @@ def test_peers_reconnect_while_dns_is_down(net, names, caplog, hangs):
     two = net.host(b, [a])
     net.run(lambda: one.up and two.up, seconds=WITH_LOOKUPS)
     (names.answers if hangs else names.known).clear()
-    one.wire.close_peer(Node(b))
-    net.run(lambda: not two.up)
-    net.run(lambda: one.up and two.up, seconds=WITH_LOOKUPS)
+    for _ in range(3):  # each side may first use the result of a lookup that it has begun earlier
+        one.wire.close_peer(Node(b))
+        net.run(lambda: not two.up)
+        net.run(lambda: one.up and two.up, seconds=WITH_LOOKUPS)
     names.answers.set()
     assert "at its last known IP address" in caplog.text
 
