@@ -127,7 +127,7 @@ def test_what_can_not_be_shown_does_not_end_it(monkeypatch: pytest.MonkeyPatch) 
     changes = [
         Seen(revision, [EncodedEvent("set", encode_key("k"), value, None)]) for revision, value in enumerate(values, 1)
     ]
-    monkeypatch.setattr("replidict.cli.keys.follow", lambda *_, **__: changes)
+    monkeypatch.setattr("replidict.cli.keys.follow", lambda *_, **__: (seen for seen in changes))
     done = run("localhost:1", "watch", "--json")
     assert done.exit_code == 0, done.output
     ((unrepresentable,), (undecodable,), (plain,)) = (json.loads(line)["events"] for line in done.stdout.splitlines())

@@ -64,7 +64,7 @@ def bearer(token):
     return {"Authorization": f"Bearer {token}"}
 
 
-@pytest.fixture(params=["embedded", "attached", "connected", "connected-none"])
+@pytest.fixture(params=["own", "attached", "connected", "connected-none"])
 def both(tmp_path, request):
     """A dict that is filled with the keys of two programs, and the access token of one of them."""
     with alone(tmp_path, request.param, options=QUICK, timeout=60) as d, fill_and_create_token(d) as token:
