@@ -47,7 +47,8 @@ LONGEST = 100 * 365 * 86_400
 
 TOLERANCE = 0.1
 """By how many seconds an entry may outlive its deadline in rule 3. A node's estimate of the cluster's time is not
-exact."""
+exact. A connected process's estimate can be off by more after a slow ping. A second key that it stores separately, as
+`add` and `touch` do, then ends too early to apply, and the entry expires only by its `ttl`."""
 
 
 def ttl_of(timeout: Any) -> float | None:

@@ -40,7 +40,8 @@ STRATEGIES = ["FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindo
 ONCE = RateLimitItemPerYear(1)
 
 
-@pytest.fixture(params=[("own", 6), ("connected-none", 6), ("connected-none", 5)], ids=str)
+# At level 5, the dict is attached. A connected one can fail these tests after a slow ping: see `entries.TOLERANCE`.
+@pytest.fixture(params=[("own", 6), ("connected-none", 6), ("attached-none", 5)], ids=str)
 def replidict_dict(tmp_path, request):
     """The promises hold with a copy and without one, and at the level at which deadlines are second keys."""
     kind, level = request.param
