@@ -128,7 +128,8 @@ def quick_collections() -> None:
 
 @pytest.fixture(autouse=True, scope="module")
 def no_blame_on_pauses() -> Iterator[None]:
-    """Keep errors from blaming a busy machine's pause, because tests match the cause that they have brought about."""
+    """Keep error messages from naming a pause of this process as the cause. Tests match the message of the fault that
+    they inject, and a pause on a busy machine would replace it."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("replidict.runtime.pauses.SHORTEST", inf)
         yield

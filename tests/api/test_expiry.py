@@ -33,12 +33,12 @@ from replidict.local_copy.proposals import Write
 from replidict.local_copy.reads import Read, Reads, confirm
 from replidict.testing.cluster import QUICK
 from tests.support.clusters import (
-    STEADY,
     Dict,
     cluster,
     leader_of,
     node_of,
     standing_still,
+    steady_leader,
     wait_for_leader,
     wait_until,
     wire_of,
@@ -56,7 +56,7 @@ def d(any_dict: Dict) -> Dict:
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Dict]]:
     with cluster(tmp_path_factory.mktemp("cluster")) as nodes:
-        wait_for_leader(nodes, STEADY.election_timeout)  # some tests count log entries, or read the leader's clock
+        steady_leader(nodes)  # some tests count log entries, or read the leader's clock
         for node in nodes:
             node.submit("thread", 0).result()  # starts the thread for futures, which runs as long as the node
         yield nodes
@@ -208,8 +208,7 @@ def test_what_is_over_is_hidden_before_it_is_removed(tmp_path: Path) -> None:
     """A leader that is cut off from its followers can't remove an expired key, but hides it from its own readers and
     from attached processes. The followers still show the key. Once they are reconnected, it is removed everywhere."""
     with cluster(tmp_path, options=QUICK) as nodes:
-        wait_for_leader(nodes, STEADY.election_timeout)
-        leader = leader_of(nodes)
+        leader = steady_leader(nodes)
         others = [node for node in nodes if node is not leader]
         wait_for_leader(nodes)  # nobody may stand for election while the leader is cut off
         let_attach(leader)
@@ -492,7 +491,7 @@ def test_closing_the_dict_gives_leases_back(tmp_path: Path, monkeypatch: pytest.
     # `close` waits only briefly for the leases to end, and not at all during an election.
     monkeypatch.setattr("replidict.local_copy.runner.REVOKE_TIMEOUT", 5.0)
     with cluster(tmp_path, 3) as nodes:
-        wait_for_leader(nodes, STEADY.election_timeout)
+        steady_leader(nodes)
         closing_node, other_node, _ = nodes
         lease = closing_node.lease(600)
         closing_node.set("service", 1, lease=lease)

@@ -19,9 +19,8 @@ import threading
 import time
 import traceback
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -64,6 +63,8 @@ from tests.support.clusters import (
     open_member,
     opener,
     standing_still,
+    steady_leader,
+    timeouts_begin_when,
     wait_for_leader,
     wait_until,
 )
@@ -660,20 +661,6 @@ def assert_times_out(error: type[Exception], seconds: float, call: Callable[[], 
     pytest.fail(f"the call took {duration:.2f} s, although its timeout is {seconds} s")
 
 
-@contextmanager
-def timeouts_begin_when(d: Dict, condition: Callable[[], bool], what: str) -> Iterator[None]:
-    """Let the timeout of a call in this block begin only when the condition is true."""
-    wait = copy_of(d).wait
-
-    def wait_later(*arguments: Any) -> bool:
-        wait_until(condition, what)
-        return wait(*arguments)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(copy_of(d), "wait", wait_later)
-        yield
-
-
 def test_without_quorum_nothing_was_sent(tmp_path: Path) -> None:
     """Without a majority, writes raise `NotCommitted` and linearizable reads raise `ReadTimeout`, each within its
     timeout (guarantee: Exactly once)."""
@@ -714,8 +701,7 @@ def test_sent_without_quorum_is_unknown(tmp_path: Path, monkeypatch: pytest.Monk
     """If the majority is lost after a write was sent, the write raises `OutcomeUnknown`, because it may still be
     committed. It does so within its timeout, or when its node is closed (guarantee: Exactly once)."""
     with cluster(tmp_path) as nodes:
-        wait_for_leader(nodes, STEADY.election_timeout)
-        leader = leader_of(nodes)
+        leader = steady_leader(nodes)
         leader["a"] = 1
         wait_for_leader([leader])  # from now on it leads, although it will be alone
         for node in nodes:
@@ -796,8 +782,7 @@ def test_an_io_error_ends_one_node_and_not_the_cluster(tmp_path: Path, monkeypat
     """A node whose disk fails acknowledges nothing more, and its errors say why. The others go on without it
     (guarantee: Fail-stop)."""
     with cluster(tmp_path) as nodes:
-        wait_for_leader(nodes, STEADY.election_timeout)
-        leader = leader_of(nodes)
+        leader = steady_leader(nodes)
         leader["a"] = 1
         failing_node = copy_of(leader)
         commit = failing_node.store.commit

@@ -237,10 +237,10 @@ def test_a_node_that_closes_half_way(
     next(parts)
     wait_until(lambda: has_full_send_queue(node), "the queue is full")
     node.close()
+    assert not backup_files(node)
     wait_until(lambda: client_threads(node) == [], "the threads are gone")
     with pytest.raises(ReplidictError, match="lost"):
         list(parts)
-    assert not backup_files(node)
     (tmp_path / "n0" / f"{request_handler.ASKED}left by a kill").touch()
     address = str(node.status().address)
     with ReplicatedDict[Any, Any](tmp_path / "n0", address=address) as reopened:

@@ -18,7 +18,7 @@ from replidict import Options, ReplicatedDict
 from replidict.http import asgi, prefixes, streams
 from replidict.http.streams import Live
 from replidict.runtime import threads
-from tests.support.clusters import Dict, cluster, credentials, leader_of, wait_for_leader, wait_until
+from tests.support.clusters import Dict, cluster, credentials, leader_of, steady_leader, wait_until
 from tests.support.event_source import EventSource
 from tests.support.http import assert_problem, client_of, serving
 from tests.support.http import client as client
@@ -110,8 +110,7 @@ def test_the_files_need_no_token_and_what_they_show_does(d: Dict) -> None:
 def test_an_event_has_all_that_the_page_shows(tmp_path: Path) -> None:
     """One event contains all that the page shows: status, members, locks, recent elections and the size on disk."""
     with cluster(tmp_path) as nodes, serving(nodes[0]) as (port, _):
-        wait_for_leader(nodes)
-        leading = leader_of(nodes)
+        leading = steady_leader(nodes)
         wait_until(lambda: all(each.release for each in nodes[0].members()), "it has met the others")
         held = nodes[1].lock("backup", info="nightly")
         assert held.acquire()

@@ -25,6 +25,7 @@ from tests.support.clusters import (
     opener_for,
     set_timeout,
     standing_still,
+    steady_leader,
     wait_for_leader,
     wait_until,
 )
@@ -223,6 +224,7 @@ def test_a_node_that_is_getting_its_first_data_raises(tmp_path, monkeypatch):
     monkeypatch.setattr(Engine, "apply", lambda engine: engine.address == addresses[2] or apply(engine))
     with member(tmp_path, addresses, 0) as first, member(tmp_path, addresses, 1) as second:
         first["a"] = 1
+        steady_leader([first, second])
         wait_for_leader([first, second])
         with open_member(tmp_path, addresses, 2, options=STEADY) as d:
             wait_until(lambda: d.status().leader is not None, "it has a leader")

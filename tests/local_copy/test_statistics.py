@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from replidict import ReplicatedDict
 from replidict.api.internals import disk_bytes_of, let_attach, recent_of
 from replidict.local_copy.statistics import ELECTIONS, INTERVAL, INTERVALS, Statistics
-from tests.support.clusters import cluster, leader_of, wait_for_leader, wait_until
+from tests.support.clusters import cluster, steady_leader, wait_until
 
 
 class Clock:
@@ -98,8 +98,7 @@ def writes(d: ReplicatedDict[Any, Any]) -> int:
 def test_a_node_counts_what_it_does(tmp_path: Path) -> None:
     """Each node counts all writes and knows who leads, but measures the latency only of its own writes."""
     with cluster(tmp_path) as nodes:
-        wait_for_leader(nodes, 10)
-        leading = leader_of(nodes)
+        leading = steady_leader(nodes)
         writing, other = (node for node in nodes if node is not leading)
         for number in range(20):
             writing["k"] = number

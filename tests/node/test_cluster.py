@@ -23,7 +23,6 @@ from replidict.raft import replication
 from replidict.runtime.gil import HAS_GIL
 from replidict.storage.high_water_mark import HighWaterMark
 from tests.support.clusters import (
-    STEADY,
     Dict,
     cluster,
     credentials,
@@ -32,6 +31,7 @@ from tests.support.clusters import (
     node_of,
     open_member,
     set_timeout,
+    steady_leader,
     wait_for_leader,
     wait_until,
 )
@@ -44,7 +44,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Dict]]:
     """One cluster for all tests that don't harm it."""
     with cluster(tmp_path_factory.mktemp("cluster"), timeout=60) as opened:
         wait_until(lambda: all(len(node.status().connected) == 2 for node in opened), "all are connected")
-        wait_for_leader(opened, STEADY.election_timeout)
+        steady_leader(opened)
         yield opened
 
 
@@ -209,15 +209,15 @@ def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, st
     addresses = free_addresses(3)
     nodes = open_all(tmp_path, addresses, stack)
     catch_up(nodes)
-    wait_for_leader(nodes, STEADY.election_timeout)
-    leader = leader_of(nodes)
+    leader = steady_leader(nodes)
     number = [node is leader for node in nodes].index(True)
     leader["a"] = "old"
     wait_for_leader([leader])  # a long election timeout: it keeps leading without the others
     for node in nodes:
         if node is not leader:
             node.close()
-    write = partial(leader.set, "a", "new", timeout=0.2)  # a busy node may not get to it in time
+    # Repeat the write if it times out before the node has appended it.
+    write = partial(leader.set, "a", "new", timeout=0.2)
     wait_until(lambda: raised_by(write) is OutcomeUnknown, "the write is in the leader's log")
     leader.close()
     how: dict[str, Any] = {"share": True, "timeout": 60} if share else {"timeout": 0.2}

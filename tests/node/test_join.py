@@ -36,6 +36,7 @@ from tests.support.clusters import (
     free_addresses,
     leader_of,
     open_member,
+    steady_leader,
     wait_for_leader,
     wait_until,
     wire_of,
@@ -515,7 +516,7 @@ def test_removed_while_it_was_down(tmp_path: Path, stack: ExitStack, which: int)
 def test_hand_over(tmp_path: Path) -> None:
     """Any node can transfer leadership to any voter, and writes go on."""
     with cluster(tmp_path, timeout=120) as nodes:
-        leader_of(nodes)
+        steady_leader(nodes)
         wait_for_leader(nodes)
         for asked in nodes:
             for to in map(address_of, nodes):

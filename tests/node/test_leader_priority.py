@@ -7,7 +7,7 @@ import pytest
 
 from replidict import ReplicatedDict
 from replidict.testing.cluster import free_addresses
-from tests.support.clusters import STEADY, leader_of, node_of, wait_for_leader, wait_until
+from tests.support.clusters import leader_of, node_of, steady_leader, wait_until
 
 
 def test_the_preferred_node_leads_until_its_disk_gets_slow(tmp_path, monkeypatch, caplog):
@@ -23,7 +23,7 @@ def test_the_preferred_node_leads_until_its_disk_gets_slow(tmp_path, monkeypatch
         ]
         tie_breaker, other, preferred = nodes
         leader_of(nodes)
-        wait_for_leader(nodes, STEADY.election_timeout)  # or a pause could move leadership by an election
+        steady_leader(nodes)  # or a pause could move leadership by an election
         wait_until(lambda: preferred.status().is_leader, "the highest priority leads")
 
         # Delay each of the leader's commits by 0.1 seconds, and keep writing until another node leads.

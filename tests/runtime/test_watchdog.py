@@ -4,7 +4,6 @@ import os
 import signal
 import sys
 import threading
-from unittest import mock
 
 import pytest
 from starlette.testclient import TestClient
@@ -12,7 +11,7 @@ from starlette.testclient import TestClient
 from replidict import OutcomeUnknown, ReplicatedDict, StorageError
 from replidict.http import asgi
 from replidict.runtime.watchdog import INTERVAL, Sample, Watchdog
-from tests.support.clusters import wait_until
+from tests.support.clusters import timeouts_begin_when, wait_until
 from tests.support.hanging_disk import hanging_commit, hurry_watchdog
 from tests.support.internals import copy_of
 from tests.support.processes import stop
@@ -26,14 +25,8 @@ def quick_watchdog(monkeypatch):
 
 def time_out_a_write(d):
     """Set "k" to 2, which must raise `OutcomeUnknown`. The timeout begins only when the node has sent the write."""
-    node = copy_of(d)
-    wait = node.wait
-
-    def wait_once_sent(*arguments):
-        wait_until(lambda: node.proposals.awaits_batch, "the write is sent")
-        return wait(*arguments)
-
-    with mock.patch.object(node, "wait", wait_once_sent), pytest.raises(OutcomeUnknown):
+    once_sent = timeouts_begin_when(d, lambda: copy_of(d).proposals.awaits_batch, "the write is sent")
+    with once_sent, pytest.raises(OutcomeUnknown):
         d.set("k", 2, timeout=0.5)
 
 

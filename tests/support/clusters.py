@@ -180,6 +180,20 @@ def wait_until(condition: Callable[[], bool], what: str, timeout: float = 120.0)
 
 
 @contextmanager
+def timeouts_begin_when(d: Dict, condition: Callable[[], bool], what: str) -> Iterator[None]:
+    """Let the timeout of a call in this block begin only when the condition is true."""
+    wait = copy_of(d).wait
+
+    def wait_later(*arguments: Any) -> bool:
+        wait_until(condition, what)
+        return wait(*arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(copy_of(d), "wait", wait_later)
+        yield
+
+
+@contextmanager
 def no_descriptor_left(but: int = 0) -> Iterator[None]:
     """Use up the file descriptors of this process, so that it can open only `but` files during the `with` block."""
     import resource  # not available on Windows
@@ -217,7 +231,7 @@ def leader_of(nodes: list[Dict]) -> Dict:
 
 def wait_for_leader(nodes: Iterable[Dict], seconds: float = 600.0) -> None:
     """Set the election timeout of running nodes to `seconds`, so that only the test causes elections, and never a slow
-    machine."""
+    machine. If no node leads yet, the next election may take that long, too, so call `steady_leader` first."""
     for node in nodes:
         raft_node = node_of(node)
 
@@ -226,6 +240,12 @@ def wait_for_leader(nodes: Iterable[Dict], seconds: float = 600.0) -> None:
             engine.elections._restart_timer()
 
         raft_node.call(change).result()
+
+
+def steady_leader(nodes: list[Dict]) -> Dict:
+    """Give running nodes the election timeout of `STEADY`, wait until they agree on a leader, and return it."""
+    wait_for_leader(nodes, STEADY.election_timeout)
+    return leader_of(nodes)
 
 
 QUICK = Options(durability="process")

@@ -322,10 +322,10 @@ def test_peers_reconnect_while_dns_is_down(net, names, caplog, hangs):
     two = net.host(b, [a])
     net.run(lambda: one.up and two.up, seconds=WITH_LOOKUPS)
     (names.answers if hangs else names.known).clear()
-    for _ in range(3):  # each side may first use the result of a lookup that it has begun earlier
+    for _ in range(3):  # the first two reconnections may use lookups that began before DNS went down
         one.wire.close_peer(Node(b))
         net.run(lambda: not two.up)
-        net.run(lambda: one.up and two.up, seconds=WITH_LOOKUPS)
+        net.run(lambda: one.up and two.up)
     names.answers.set()
     assert "at its last known IP address" in caplog.text
 

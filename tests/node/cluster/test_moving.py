@@ -12,7 +12,14 @@ from replidict import Options, RemovedError, ReplicatedDict, ReplidictError, Sto
 from replidict.api.internals import recent_of
 from replidict.node.feature_level import FeatureLevel
 from replidict.storage import offline
-from tests.support.clusters import credentials, free_addresses, node_of, standing_still, wait_for_leader, wait_until
+from tests.support.clusters import (
+    credentials,
+    free_addresses,
+    node_of,
+    standing_still,
+    steady_leader,
+    wait_until,
+)
 from tests.support.serving import run
 
 
@@ -59,7 +66,7 @@ def test_all_nodes_come_back_at_other_addresses(machines):
     first, second, third = machines.nodes.values()
     assert [d.get("key", linearizable=True) for d in (first, second, third)] == ["value"] * 3
 
-    wait_for_leader([first, second, third])
+    steady_leader([first, second, third])
     third.transfer_leadership(b)
     assert first.status().is_leader and third.status().leader == b
     wait_until(lambda: recent_of(third).elections[0].address == b, "the status page has the election")

@@ -21,7 +21,15 @@ from replidict.messages.peer_messages import NUMBER_MAX
 from replidict.node.cluster import supersede_notifier
 from replidict.raft import elections
 from replidict.runtime import fork_hooks
-from tests.support.clusters import Dict, cluster, free_addresses, leader_of, wait_for_leader, wait_until, wire_of
+from tests.support.clusters import (
+    Dict,
+    cluster,
+    free_addresses,
+    leader_of,
+    steady_leader,
+    wait_until,
+    wire_of,
+)
 from tests.support.command import recover
 from tests.support.concurrency import in_child
 from tests.support.internals import copy_of, runner_of
@@ -285,7 +293,7 @@ def test_repeated_reports_are_logged_once(tmp_path: Path, caplog: pytest.LogCapt
     certificates = Certificates(tmp_path)
     with cluster(tmp_path, **security_arguments("secret", certificates)) as nodes:
         nodes[0]["k"] = 1
-        wait_for_leader(nodes)
+        steady_leader(nodes)
         status = nodes[0].status()
         address = str(status.address)
         cluster_id = str(status.cluster_id)

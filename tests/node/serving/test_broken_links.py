@@ -8,7 +8,7 @@ import pytest
 
 from replidict import NotCommitted, ReadTimeout
 from replidict.raft import handover
-from tests.support.clusters import cluster, leader_of, node_of, wait_for_leader, wait_until, wire_of
+from tests.support.clusters import cluster, node_of, steady_leader, wait_for_leader, wait_until, wire_of
 
 
 def cut(one, other):
@@ -26,8 +26,8 @@ def test_errors_and_members_name_the_link_that_is_down(tmp_path, monkeypatch):
     the leader also names the link in its status and errors."""
     monkeypatch.setattr(handover, "STEADY", inf)  # otherwise the third member would soon take over
     with cluster(tmp_path) as nodes:
+        leader = steady_leader(nodes)
         wait_for_leader(nodes, 600.0)
-        leader = leader_of(nodes)
         follower, other_follower = (node for node in nodes if node is not leader)
         follower_address = follower.status().address
         for far_end in (other_follower, leader):

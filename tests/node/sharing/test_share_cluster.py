@@ -26,6 +26,7 @@ from tests.support.clusters import (
     leader_of,
     node_of,
     standing_still,
+    steady_leader,
     wait_for_leader,
     wait_until,
 )
@@ -89,7 +90,7 @@ def test_sent_again_to_the_next_host(nodes: list[Dict]) -> None:
 @pytest.mark.usefixtures("no_retry_by_time")
 def test_sent_when_there_is_room(nodes: list[Dict]) -> None:
     """If the connection to the leader is full, writes are sent when there is room again, and applied once."""
-    leader = leader_of(nodes)
+    leader = steady_leader(nodes)
     wait_for_leader(nodes)
     host = next(node for node in nodes if node is not leader)
     with ExitStack() as stack:
