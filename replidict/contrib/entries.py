@@ -46,9 +46,10 @@ LONGEST = 100 * 365 * 86_400
 """The longest `ttl` that the dict supports, in seconds."""
 
 TOLERANCE = 0.1
-"""By how many seconds an entry may outlive its deadline in rule 3. A node's estimate of the cluster's time is not
-exact. A connected process's estimate can be off by more after a slow ping. A second key that it stores separately, as
-`add` and `touch` do, then ends too early to apply, and the entry expires only by its `ttl`."""
+"""How many seconds longer than its second key an entry may stay in the dict (rule 3), because estimates of the
+cluster's time are not exact. After a slow ping, a connected process can be off by more. If it then stores a second key
+separately, as `add` and `touch` do, that key's `ttl` is too short. The key is ignored, and the entry expires only by
+its own `ttl`."""
 
 
 def ttl_of(timeout: Any) -> float | None:
