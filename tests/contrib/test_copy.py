@@ -192,9 +192,9 @@ def test_the_collector_asks_the_node_but_never_blocks_a_loop(node, d):
     async def in_a_loop(registry):
         return waiting(registry)
 
-    registry = registry_of(d)
     of_aio = registry_of(d.aio)
-    assert waiting(registry) == registry.get_sample_value("replidict_keys") == 1
+    wait_until(lambda: waiting(registry_of(d)) == 1, "the node answers in time for a collector's first scrape")
+    assert registry_of(d).get_sample_value("replidict_keys") == 1
     wait_until(lambda: asyncio.run(in_a_loop(of_aio)) == 1, "a scrape has the counts")
     node.close()
     assert asyncio.run(in_a_loop(of_aio)) == 1  # without asking

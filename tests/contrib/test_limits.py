@@ -91,7 +91,7 @@ def test_a_refusal_writes_nothing(replidict_dict: Dict) -> None:
 def test_a_moving_window_stays_small(replidict_dict: Dict) -> None:
     """However many requests a moving window lets in, its value has a few hundred entries at most."""
     storage = ReplidictStorage(d=replidict_dict, timeout=LONG_TIMEOUT)
-    assert all(storage.acquire_entry("alice", 1000, 1) for _ in range(500))
+    assert all(storage.acquire_entry("alice", 1000, 30) for _ in range(500))
     assert len(replidict_dict["limits/moving/alice"]) <= 201
 
 
@@ -136,12 +136,13 @@ def limited_app(**settings: Any) -> tuple[FlaskClient, Limiter]:
 def test_without_a_majority(replidict_cluster: Cluster) -> None:
     """Without a majority, Flask-Limiter counts in memory. Once there is one again, it counts in the dict."""
     d = replidict_cluster[0]
-    options: dict[str, Any] = {"d": d, "timeout": 0.5}
+    options: dict[str, Any] = {"d": d, "timeout": LONG_TIMEOUT}
     client, limiter = limited_app(
         storage_uri="replidict:", storage_options=options, default_limits=["1000/day"], in_memory_fallback=["1/day"]
     )
     assert client.get("/").status_code == 200
-    storage = ReplidictStorage(wrap_exceptions=True, **options)
+    limiter.storage._timeout = 0.5  # only now, because the first request must not use up the fallback limit
+    storage = ReplidictStorage(d=d, timeout=0.5, wrap_exceptions=True)
 
     # Without a majority, the storage fails, and the fallback limit of one request a day applies.
     replidict_cluster.partition({0}, {1, 2})

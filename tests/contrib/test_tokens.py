@@ -70,7 +70,8 @@ def use_cachelib(url):
 def use_limits(url):
     storage = ReplidictStorage(url)
     limit = parse("1/day")
-    assert storage.check() and "rdt_" not in f"{storage!r} {storage._opener._source!r}"
+    wait_until(storage.check, "the storage reaches the node")
+    assert "rdt_" not in f"{storage!r} {storage._opener._source!r}"
     for strategy in STRATEGIES.values():
         assert all(strategy(storage).hit(limit, strategy.__name__, key) for key in KEYS)
     assert storage.reset()

@@ -92,7 +92,7 @@ def test_three_nodes_with_tls(tmp_path: Path) -> None:
 
         probe = SERVICES["node2"]["healthcheck"]["test"]
         probe = [part.replace("localhost:8001", f"localhost:{http[1]}") for part in probe[1:]]
-        assert subprocess.run(probe, check=False).returncode == 0
+        wait_until(lambda: subprocess.run(probe, check=False).returncode == 0, "it is healthy", 60)
         assert nodes[1].end(signal.SIGTERM) == 0
         assert subprocess.run(probe, check=False, capture_output=True).returncode != 0
         nodes[1].start()
