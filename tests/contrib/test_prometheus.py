@@ -77,11 +77,16 @@ def test_a_wrong_argument_is_refused_at_once() -> None:
 def test_nodes_are_told_apart(replidict_cluster: Cluster) -> None:
     """The metrics of each node contain its address and role, and whether it knows a leader."""
     # Each metric is a tuple of its type, description and samples. A sample is its labels and its value.
-    pages = [collected(replidict_cluster[i]) for i in range(3)]
-    addresses = {page["replidict_node_info"][2][0][0]["address"] for page in pages}
-    roles = [labels["role"] for page in pages for labels, value in page["replidict_role"][2] if value]
-    assert len(addresses) == 3 and sorted(roles) == ["follower", "follower", "leader"]
-    assert [page["replidict_has_leader"][2] for page in pages] == [[({}, 1.0)]] * 3
+    addresses = {collected(d)["replidict_node_info"][2][0][0]["address"] for d in replidict_cluster}
+    assert len(addresses) == 3
+
+    def show_one_leader() -> bool:
+        pages = [collected(d) for d in replidict_cluster]
+        roles = [labels["role"] for page in pages for labels, value in page["replidict_role"][2] if value]
+        all_know_it = all(page["replidict_has_leader"][2] == [({}, 1.0)] for page in pages)
+        return all_know_it and sorted(roles) == ["follower", "follower", "leader"]
+
+    wait_until(show_one_leader, "the metrics show a leader and two followers")
 
 
 def test_a_closed_dict_is_reported_as_stopped(replidict_dict: Dict) -> None:
