@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.patroni import machines, postgresql_programs, primary_of, wait_for
+from tests.support.processes import command_lines
 
 pytestmark = [
     pytest.mark.slow,
@@ -23,7 +24,8 @@ def test_a_lost_primary_is_replaced_and_a_primary_without_a_majority_demotes_its
             lambda: sorted(first.roles().values()) == ["Leader", "Replica", "Sync Standby"], "both replicas have joined"
         )
         assert first.query("CREATE TABLE orders AS SELECT generate_series(1, 1000) AS number") == []
-        commands = [" ".join(process.cmdline()) for process in first.processes()]
+        lines = command_lines()  # a process may end at any time, such as the one that has served the query
+        commands = [" ".join(lines.get(process.pid, ())) for process in first.processes()]
         for part in ("replidict-patroni", "bin/postgres", "replidict/node/sharing"):
             assert any(part in command for command in commands), f"{part} must be among the killed processes"
 
