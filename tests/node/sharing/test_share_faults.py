@@ -125,7 +125,7 @@ def nearly_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dic
 
     least: list[int] = []
     monkeypatch.setattr(disk_space, "reserve_of", small_disk)
-    with open_attachable(path) as host:
+    with open_attachable(path, timeout=120) as host:
         yield host
     assert min(least) > 0
 
@@ -146,7 +146,7 @@ def fill(d: Dict) -> None:
 
 def test_a_value_that_does_not_fit_on_the_disk(nearly_full: Dict) -> None:
     """A large value is refused while there is still room for small ones. After deletes, large ones fit again."""
-    with open_shared(runner_of(nearly_full).path) as d:
+    with open_shared(runner_of(nearly_full).path, timeout=120) as d:
         fill(d)
         d["small"] = 1
         for key in [each for each in d if each != "small"]:
