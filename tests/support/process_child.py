@@ -129,9 +129,9 @@ class _Lines:
 
     def put(self, message: dict[str, Any]) -> None:
         line = json.dumps(message, default=list).encode() + b"\n"
-        with self._mutex:
-            os.write(1, line) if len(line) < 4096 else sys.stdout.buffer.write(line)
-            sys.stdout.buffer.flush()
+        # Not `sys.stdout`: with PYTHONUNBUFFERED, it drops the rest of a write that SIGSTOP interrupts.
+        with self._mutex, open(1, "wb", closefd=False) as output:
+            output.write(line)
 
 
 def run_node(config: dict[str, Any]) -> None:
