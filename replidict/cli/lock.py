@@ -36,7 +36,7 @@ from replidict.cli.options import Protection, Seconds, node_options, nodes_of, r
 from replidict.cli.output import LOST, NO_ANSWER, Failure, as_unreachable
 from replidict.errors import LockLost, NotCommitted, OutcomeUnknown, ReadTimeout
 from replidict.options import CLOCK_DRIFT
-from replidict.runtime.operating_system import SECONDS_MAX
+from replidict.runtime.operating_system import SECONDS_MAX, acquire_polling
 from replidict.runtime.stop_signals import exiting_on_signals, handling
 from replidict.runtime.threads import clock
 
@@ -125,6 +125,7 @@ def lock(
         closing(ProcessGroup()) as group,
         connect_without_copy(nodes_of(node), timeout, protection) as d,
     ):
+        core_of(d).copy.wait = acquire_polling  # after Ctrl-Z, any thread may receive the signal of `kill`
         try:
             d.barrier()  # fail if there is no majority, rather than wait for the lock for ever
         except ReadTimeout as error:

@@ -126,11 +126,12 @@ def system_timeout(seconds: float) -> float:
 
 
 SIGNALS_EVERY = 0.1
-"""On Windows, a thread that waits for a lock wakes up at this interval, in seconds, to handle signals."""
+"""How often `acquire_polling` wakes up to handle signals, in seconds."""
 
 
-def _acquire(lock: threading.Lock, blocking: bool, timeout: float) -> bool:
-    """Like `Lock.acquire`, but signals are handled during the wait."""
+def acquire_polling(lock: threading.Lock, blocking: bool, timeout: float) -> bool:
+    """Like `Lock.acquire`, but also handles the signals that don't interrupt the wait: on Windows, all of them, and
+    elsewhere those that another thread has received."""
     end = clock() + timeout if timeout >= 0 else inf
     while blocking and (left := end - clock()) > 0:
         if lock.acquire(timeout=min(left, SIGNALS_EVERY)):
@@ -141,7 +142,7 @@ def _acquire(lock: threading.Lock, blocking: bool, timeout: float) -> bool:
 acquire: Callable[[threading.Lock, bool, float], bool] = type(threading.Lock()).acquire
 """Like `Lock.acquire`, but Ctrl-C interrupts it on Windows, too."""
 if sys.platform == "win32":
-    acquire = _acquire
+    acquire = acquire_polling
 
 
 def count_wakeups() -> int:

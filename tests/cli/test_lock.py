@@ -134,6 +134,18 @@ def test_a_lock_that_somebody_else_holds(d, start):
     assert (staying.wait(60), staying.stdout.read()) == (0, "ran\n")
 
 
+@needs_linux("a signal for a thread's id")
+def test_a_waiter_ends_whichever_thread_gets_the_signal(d, start):
+    """SIGTERM ends the wait for the lock even if it reaches another thread than the main one. That happens to a process
+    that is stopped, as with Ctrl-Z and `kill %1`."""
+    with d.lock("job"):
+        process = start(d, "echo ran", "--ttl", "600")
+        wait_until(lambda: d.locks()[0].waiters == 1 and state_of(process.pid) == "sleeping", "it waits")
+        other_thread = next(each.id for each in psutil.Process(process.pid).threads() if each.id != process.pid)
+        os.kill(other_thread, signal.SIGTERM)
+        assert process.wait(30) == TERMINATED
+
+
 def test_other_failures_have_other_statuses(d, tmp_path):
     """An unreachable cluster, a command that can't be run and a wrong command line each have their own exit status, so
     none is mistaken for a busy lock."""
