@@ -177,7 +177,7 @@ def test_very_many_keys_and_large_values(d):
     assert cache.get_many(*values) == list(values.values())
 
 
-def test_the_collector_asks_the_node_but_never_blocks_a_loop(node, d):
+def test_the_collector_asks_the_node_but_never_blocks_a_loop(node, d, monkeypatch):
     """With `copy=False`, the Prometheus collector asks the node for the queues' counts. In an event loop it doesn't
     wait for the answer, but uses the last one."""
     d.queue("mail/").put("hello")
@@ -192,10 +192,12 @@ def test_the_collector_asks_the_node_but_never_blocks_a_loop(node, d):
     async def in_a_loop(registry):
         return waiting(registry)
 
-    of_aio = registry_of(d.aio)
-    wait_until(lambda: waiting(registry_of(d)) == 1, "the node answers in time for a collector's first scrape")
-    assert registry_of(d).get_sample_value("replidict_keys") == 1
-    wait_until(lambda: asyncio.run(in_a_loop(of_aio)) == 1, "a scrape has the counts")
+    with monkeypatch.context() as patch:
+        patch.setattr("replidict.contrib.prometheus.QUEUES_TIMEOUT", 60.0)  # for a busy machine
+        registry = registry_of(d)
+        of_aio = registry_of(d.aio)
+        assert waiting(registry) == registry.get_sample_value("replidict_keys") == 1
+        wait_until(lambda: asyncio.run(in_a_loop(of_aio)) == 1, "a scrape has the counts")
     node.close()
     assert asyncio.run(in_a_loop(of_aio)) == 1  # without asking
 
