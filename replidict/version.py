@@ -4,12 +4,22 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-__version__ = "0.9.0"
+__version__ = "1.0.0"
 
 LEVEL = 7
 """The highest feature level that this release supports."""
 
-EARLIER_LEVELS = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6, "0.7.0": 7, "0.8.0": 7}
+EARLIER_LEVELS = {
+    "0.1.0": 1,
+    "0.2.0": 2,
+    "0.3.0": 3,
+    "0.4.0": 4,
+    "0.5.0": 5,
+    "0.6.0": 6,
+    "0.7.0": 7,
+    "0.8.0": 7,
+    "0.9.0": 7,
+}
 """The highest feature level of each earlier release."""
 
 

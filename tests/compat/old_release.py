@@ -24,6 +24,7 @@ COMMITS = {
     "0.6.0": "a6ddc6bfc60dd98aa01183d33c1339d81095d2c5",
     "0.7.0": "45445fc666e2ced271f4ca2478e7c25ba9435742",
     "0.8.0": "a622ee455aecb02e72a2762b58f605cb85b332d4",
+    "0.9.0": "6989405b05ac00dbd7446bdf2b4de3a62fb5aa06",
 }
 PEERS = [release for release, level in EARLIER_LEVELS.items() if level >= OLDEST.level]
 """The releases that form a cluster with this one."""

@@ -35,7 +35,13 @@ pytestmark = pytest.mark.mostly_slow
 DATA = Path(__file__).parent / "data"
 
 
-@pytest.fixture(params=["0.1.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
+def since(first: str) -> list[str]:
+    """Return a release and all later ones."""
+    releases = list(EARLIER_LEVELS)
+    return releases[releases.index(first) :]
+
+
+@pytest.fixture(params=["0.1.0", *since("0.3.0")])
 def release(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -131,7 +137,7 @@ def test_the_disk_of_a_member(tmp_path: Path, release: str, monkeypatch: pytest.
     assert content_after_opening(path, address=address) == expected(release, "member")
 
 
-@pytest.mark.parametrize("release", ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
+@pytest.mark.parametrize("release", since("0.3.0"))
 @pytest.mark.parametrize("name", ["closed", "killed"])
 def test_deadlines_jobs_and_streams(tmp_path: Path, release: str, name: str) -> None:
     """In a directory of an earlier release, keys keep their ttl, jobs their order, attempts and delay, and streams
@@ -160,7 +166,7 @@ def assert_has_job_states_and_types(d: Any) -> None:
 
 
 @pytest.mark.parametrize("name", ["closed", "killed"])
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
+@pytest.mark.parametrize("release", since("0.4.0"))
 def test_job_states_and_typed_values(tmp_path: Path, release: str, name: str) -> None:
     """In a directory of an earlier release, failed jobs keep their error, unique jobs their name, and typed values
     their fields."""
@@ -168,7 +174,7 @@ def test_job_states_and_typed_values(tmp_path: Path, release: str, name: str) ->
         assert_has_job_states_and_types(d)
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
+@pytest.mark.parametrize("release", since("0.4.0"))
 def test_an_export(tmp_path: Path, release: str) -> None:
     """An export of an earlier release can be imported, with its keys, values, order, deadlines and jobs."""
     with cluster(tmp_path, 1) as (d,):
@@ -177,11 +183,11 @@ def test_an_export(tmp_path: Path, release: str) -> None:
         assert [entry[:2] for entry in content_of(d)] == [entry[:2] for entry in expected(release, "member")]
         assert d.ttl("expiring") > 10**9 - 600
         assert_has_job_states_and_types(d)
-        if release in ("0.6.0", "0.7.0", "0.8.0"):
+        if release in since("0.6.0"):
             assert_has_celery_backlog(d)
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
+@pytest.mark.parametrize("release", since("0.4.0"))
 def test_the_labels_of_a_codec(tmp_path: Path, release: str) -> None:
     """Values that an earlier release wrote with a custom codec can be read with that codec. Without it, reading raises
     `DecodingError`."""
@@ -193,7 +199,7 @@ def test_the_labels_of_a_codec(tmp_path: Path, release: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["archive", "closed"])
-@pytest.mark.parametrize("release", ["0.5.0", "0.6.0", "0.7.0", "0.8.0"])
+@pytest.mark.parametrize("release", since("0.5.0"))
 def test_an_archive_and_a_local_history(tmp_path: Path, release: str, name: str) -> None:
     """An archive or a local history of an earlier release has the earlier values of a key, and can be restored with its
     keys, jobs and tokens."""
@@ -218,7 +224,7 @@ def assert_has_celery_backlog(d: Any) -> None:
 
 
 @pytest.mark.parametrize("name", ["closed", "killed", "backup", "archive"])
-@pytest.mark.parametrize("release", ["0.6.0", "0.7.0", "0.8.0"])
+@pytest.mark.parametrize("release", since("0.6.0"))
 def test_quotas_and_a_celery_backlog(tmp_path: Path, release: str, name: str) -> None:
     """In the data of an earlier release, quotas still refuse writes or evict their oldest key, and Celery's tasks keep
     their queue and their order."""
