@@ -10,7 +10,7 @@ x-node: &node
   restart: unless-stopped # a node that was removed exits on every start, so stop its container
   stop_grace_period: 30s # to finish requests, hand over the leadership, and upload the last writes
   healthcheck:
-    test: [CMD, python3, -c, "from urllib.request import urlopen; urlopen('http://localhost:8001/readyz', timeout=5)"]
+    test: [CMD, env, no_proxy=localhost, python3, -c, "from urllib.request import urlopen; urlopen('http://localhost:8001/readyz', timeout=5)"]
     interval: 10s
     start_period: 30s
 

@@ -25,7 +25,7 @@ services:
     restart: unless-stopped
     stop_grace_period: 30s
     healthcheck:
-      test: [CMD, python3, -c, "from urllib.request import urlopen; urlopen('http://localhost:8001/readyz', timeout=5)"]
+      test: [CMD, env, no_proxy=localhost, python3, -c, "from urllib.request import urlopen; urlopen('http://localhost:8001/readyz', timeout=5)"]
       interval: 10s
       start_period: 30s
 

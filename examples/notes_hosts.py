@@ -7,6 +7,7 @@ is killed, and the others continue what a user and her agent have begun there.
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import sys
 from pathlib import Path
@@ -47,6 +48,7 @@ def tell(first: Host, *others: Host) -> None:
 
 def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    os.environ["no_proxy"] = "*"
     with three_hosts("examples.notes_service:app") as hosts:
         tell(*hosts)
 

@@ -5,47 +5,52 @@ from __future__ import annotations
 import faulthandler
 import gc
 import os
+import re
 import signal
 import threading
 import time
-from collections import Counter
 from collections.abc import Iterator
 from functools import lru_cache
 from math import inf
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, settings
 
-from replidict import ReplicatedDict
-from replidict.storage import write_ahead_log
-from tests.support.clusters import KINDS, KINDS_BY_SPEED, QUICK, Dict, Opener, alone, opener
-from tests.support.descriptors import open_descriptors, opened_since
-from tests.support.wire import Certificates
-from tests.support.wire_nets import Net, a_net
+from tests.support.packages import how_to_install
+
+try:
+    from hypothesis import HealthCheck, settings
+
+    from replidict import ReplicatedDict
+    from replidict.storage import write_ahead_log
+    from tests.support.clusters import KINDS, MAIN_KINDS, QUICK, Dict, Opener, alone, opener
+    from tests.support.descriptors import open_descriptors, opened_since
+    from tests.support.wire import Certificates
+    from tests.support.wire_nets import Net, a_net
+except ModuleNotFoundError as error:
+    error.add_note(how_to_install())
+    raise
+
+pytest_plugins = ["tests.support.tiers"]
 
 # Property tests are seeded, and don't depend on the machine's speed. `--hypothesis-profile=random` tries new examples.
 settings.register_profile("random", deadline=None, derandomize=False, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("seeded", settings.get_profile("random"), derandomize=True, database=None)
 settings.load_profile("seeded")
 
-
 STDERR = pytest.StashKey[int]()
 
-LONG_FILES = [
-    "compat/test_upgrade.py", "docs/test_console_examples.py", "storage/test_interrupted_writes.py",
-    "docs/test_deploy.py", "api/test_typing.py", "node/sharing/test_frozen.py", "docs/", "chaos/",
-    "node/test_process_faults.py", "node/test_crashes.py", "contrib/test_celery_failover.py", "contrib/celery/",
-    "contrib/test_patroni_failover.py", "node/sharing/test_share_servers.py", "contrib/test_cached_site.py",
-    "contrib/test_tooz.py", "compat/", "api/test_cost_of_calls.py", "storage/test_damaged_member.py",
-]  # fmt: skip
-"""Files and folders below `tests/` that take much longer than their number of tests suggests."""
+FROM_THE_SHELL = re.compile(r"REPLIDICT_(?!FIRST_SEED|PAGES_OF)\w+|NOTIFY_SOCKET|FORCE_COLOR")
+"""Environment variables that would point the tests at the user's own cluster, or change what programs print."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Let Ctrl-C raise `KeyboardInterrupt`, because some tests send it. Programs that a shell has started in the
-    background ignore it."""
-    signal.signal(signal.SIGINT, signal.default_int_handler)
+    """Make the tests independent of the shell that has started them."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores Ctrl-C, which some tests send
+    for name in list(os.environ):
+        if FROM_THE_SHELL.fullmatch(name):
+            del os.environ[name]
+    os.environ["no_proxy"] = "*"
     config.stash[STDERR] = os.dup(2)  # output is not being captured now
     config.add_cleanup(lambda: os.close(config.stash[STDERR]))
 
@@ -60,49 +65,6 @@ def pytest_collection() -> Iterator[None]:
         gc.enable()
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
-    """Apply the marks `needs_copy` and `mostly_slow` before `-m` selects tests, and order the tests afterwards."""
-    items[:] = filter(has_the_copy_it_needs, items)
-    mark_later_cases_as_slow(items)
-    yield
-    if hasattr(config, "workerinput"):
-        put_long_files_first(items)
-
-
-def mark_later_cases_as_slow(items: list[pytest.Item]) -> None:
-    """Of each test with the mark `mostly_slow`, leave only one case for `make test`."""
-    seen = set()
-    for item in items:
-        if item.get_closest_marker("mostly_slow") and not item.get_closest_marker("slow"):
-            test = item.nodeid.partition("[")[0]
-            if test in seen:
-                item.add_marker("slow")
-            seen.add(test)
-
-
-def put_long_files_first(items: list[pytest.Item]) -> None:
-    """Sort the tests so that no worker is left alone with a long file at the end."""
-    sizes = Counter(item.path for item in items)
-
-    def rank(item: pytest.Item) -> tuple[int, int, Path]:
-        listed = (number for number, name in enumerate(LONG_FILES) if item.nodeid.startswith(f"tests/{name}"))
-        return next(listed, len(LONG_FILES)), -sizes[item.path], item.path
-
-    items.sort(key=rank)
-
-
-def has_the_copy_it_needs(item: pytest.Item) -> bool:
-    """Whether a test is for the kind of dict that it has been given, according to its mark `needs_copy`."""
-    mark = item.get_closest_marker("needs_copy")
-    callspec = getattr(item, "callspec", None)
-    if mark is None or callspec is None:
-        return True
-    assert mark.args, "say why"
-    lacking = ("-none",) if mark.kwargs.get("part_will_do") else ("-none", "-part")
-    return not any(type(each) is str and each in KINDS and each.endswith(lacking) for each in callspec.params.values())
-
-
 @pytest.hookimpl(trylast=True)
 def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
     """Limit the time of a failed test's teardown. pytest lifts the limit at a failure, for the sake of debuggers."""
@@ -112,10 +74,9 @@ def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Show the hints that tests have left although they passed."""
-    for report in terminalreporter.getreports("passed"):
-        if hint := dict(report.user_properties).get("hint"):
-            terminalreporter.write_line(f"{report.location[0]}: {hint}")
+    reports = terminalreporter.getreports("error") + terminalreporter.getreports("failed")
+    if any("No module named" in report.longreprtext for report in reports):
+        terminalreporter.write_line(how_to_install())
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -136,11 +97,14 @@ def no_blame_on_pauses() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def no_leaks() -> Iterator[None]:
-    """Check that a test leaves no thread and no file descriptor behind."""
+def no_leaks(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Check that a test leaves no thread and no file descriptor behind, unless it has failed anyway."""
+    failures = request.session.testsfailed
     threads = set(threading.enumerate())
     descriptors = open_descriptors()
     yield
+    if request.session.testsfailed > failures:
+        return
     deadline = time.monotonic() + 60
     while True:
         gc.collect()
@@ -171,14 +135,14 @@ def open_dict(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Opener
         yield function
 
 
-@pytest.fixture(params=KINDS_BY_SPEED)
+@pytest.fixture(params=MAIN_KINDS)
 def any_dict(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Dict]:
     """Like `d`, but the test runs with each kind of dict."""
     with alone(tmp_path / "d", request.param, options=QUICK, timeout=60.0) as opened:
         yield opened
 
 
-@pytest.fixture(scope="module", params=KINDS_BY_SPEED)
+@pytest.fixture(scope="module", params=MAIN_KINDS)
 def dict_of_module(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Dict]:
     """A dict that the tests of a module share. They run with each kind of dict."""
     with alone(tmp_path_factory.mktemp("alone") / "n", request.param, options=QUICK, timeout=60.0) as opened:

@@ -23,6 +23,8 @@ import pytest
 
 import replidict
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(replidict.__file__).parent
 TESTS = Path(__file__).parent
 
@@ -428,13 +430,6 @@ def test_no_test_imports_from_a_test_module() -> None:
         and re.search(r"\btests\b.*\b(test_\w+|conftest)\b", ast.unparse(node))
     ]
     assert not wrong
-
-
-def test_only_test_modules_mark_tests():
-    """The Makefile finds slow and simulated tests by searching the test modules for these marks."""
-    helpers = [path for path in TESTS.rglob("*.py") if not path.name.startswith("test_")]
-    marking = [path.name for path in helpers if re.search(r"mark\.(slow|simulated)", path.read_text())]
-    assert marking == ["clusters.py"]  # in `KINDS_BY_SPEED`, for which the Makefile searches, too
 
 
 def test_modules_have_docstrings() -> None:

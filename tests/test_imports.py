@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.serving import COMMAND
 
+pytestmark = pytest.mark.slow
+
 
 def output_of(program, *arguments):
     done = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True, timeout=120)
@@ -36,7 +38,7 @@ def test_a_command_loads_only_what_it_needs():
     assert "replidict.client.rpc" in imported and not {"replidict.api", "replidict.raft"} & {*imported}
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("use", ["from replidict import Options", "from replidict import *", "replidict.aio"])
 def test_the_command_s_process_has_all_public_names(use):
     """The command imports the package lazily, but code in its process, such as a custom codec, can still use all public
@@ -59,7 +61,7 @@ FIRST_USES = {
 }
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("where", FIRST_USES)
 def test_coroutines_can_be_first_used_anywhere(tmp_path, where):
     """`d.aio` can load asyncio in a function that runs at exit, in a signal handler, and in a forked child."""

@@ -181,6 +181,7 @@ def test_new_files_are_noticed(
     assert caplog.text.count("keeps using") == 1
 
 
+@pytest.mark.slow
 def test_encrypted_key_is_refused_without_asking(certificates: Certificates, tmp_path: Path) -> None:
     """An encrypted key is refused, and OpenSSL does not wait for a password."""
     key = serialization.load_pem_private_key(certificates.authority.private_key_pem.bytes(), None)

@@ -32,6 +32,7 @@ def test_teardown(hanging_teardown):
 """
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["test_call", "test_teardown"])
 def test_a_hanging_test_fails_with_all_stacks(tmp_path, pytestconfig, name):

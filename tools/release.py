@@ -5,12 +5,16 @@ tree, so the results of the whole test suite apply to it, too. It is installed f
 with the newest allowed dependencies, and once with the oldest, including those of all extras. It is also installed for
 the system's own Python. Then a short suite tests the installed package. The wheel is also built from the files that the
 container image's build gets.
+
+With `--this-python`, as in CI, the wheel is only tried on the running Python.
 """
 
 from __future__ import annotations
 
+import argparse
 import glob
 import os
+import platform
 import shutil
 import subprocess
 import sys
@@ -60,6 +64,9 @@ ADAPTERS = [
 
 
 def main() -> int:
+    parser = argparse.ArgumentParser(description="Build, check and try the wheel and the sdist.")
+    parser.add_argument("--this-python", action="store_true", help="try the wheel only on the running Python")
+    arguments = parser.parse_args()
     shutil.rmtree(DIST, ignore_errors=True)
     run(sys.executable, "-m", "build", "--outdir", DIST, ROOT)
     wheel = next(DIST.glob("*.whl"))
@@ -69,6 +76,8 @@ def main() -> int:
     check_sdist(sdist)
     check_container_build()
     print(f"{wheel.name}, {sdist.name}: contents and metadata are right")
+    if arguments.this_python:
+        return attempt(platform.python_version(), Path(sys.executable), "highest", wheel)
     sets = [(version, find_python(version), resolution) for version, resolution in SETS]
     sets.append(("of the system", find_system_python(), "highest"))
     with ThreadPoolExecutor(2) as pool:
@@ -159,7 +168,7 @@ def attempt(version: str, python: Path | None, resolution: str, wheel: Path) -> 
         extras, tests = (["--extra=serve"], SUITE) if resolution == "highest" else (everything, SUITE + ADAPTERS)
         uv(*pip, "--resolution", resolution, "--requirement", ROOT / "pyproject.toml", *extras)
         uv(*pip, "--no-deps", wheel)
-        uv(*pip, "--group", f"{ROOT / 'pyproject.toml'}:smoke")
+        uv(*pip, "--group", f"{ROOT / 'pyproject.toml'}:test")
         tree = Path(folder, "tree")
         tree.mkdir()
         for name in ("tests", "examples", "docs"):

@@ -10,18 +10,16 @@ permissions:
 
 jobs:
   test:
-    name: make ${{ matrix.targets }} on ${{ matrix.system }}
+    name: ${{ matrix.command }} on ${{ matrix.system }}
     runs-on: ${{ matrix.system }}
     timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
-        system: [ubuntu-24.04]
-        targets: [test-quick, foreign-suites test, foreign-suites test-slow, docs release]
         include:
-          - {system: ubuntu-24.04-arm, targets: test}
-          - {system: macos-15, targets: demo bench test-quick}
-          - {system: macos-15, targets: test}
+          - {system: ubuntu-24.04, command: .ci/run}
+          - {system: ubuntu-24.04-arm, command: make test}
+          - {system: macos-15, command: make demo bench test lint}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -32,9 +30,7 @@ jobs:
           python-version: "3.11"
           cache: pip
           cache-dependency-path: constraints.txt
-      - if: runner.os == 'Linux'
-        run: sudo apt-get update && sudo apt-get install --yes redis-server
-      - run: make ${{ matrix.targets }}
+      - run: ${{ matrix.command }}
 
   windows:
     name: the demo and a part of the tests on Windows
@@ -55,7 +51,7 @@ jobs:
           cache: pip
           cache-dependency-path: constraints.txt
       - run: python -m pip install --constraint constraints.txt pip
-      - run: python -m pip install --constraint constraints.txt --group smoke --editable '.[serve,django]' httpx2
+      - run: python -m pip install --constraint constraints.txt --group test --editable '.[serve,django]'
       - run: python -m examples.demo
       - name: Run the tests that `make windows` runs under Wine
         run: python -c 'import pytest, tools.windows; raise SystemExit(pytest.main(["-rs", *tools.windows.SUITE]))'

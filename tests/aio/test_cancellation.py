@@ -18,7 +18,7 @@ import pytest
 from replidict import Held, Options, aio
 from replidict.aio.calls import in_thread
 from tests.support.aio import Async, in_a_loop, until
-from tests.support.clusters import KINDS_BY_SPEED, Dict, alone, standing_still, wait_until
+from tests.support.clusters import MAIN_KINDS, Dict, alone, standing_still, wait_until
 from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 
@@ -64,7 +64,7 @@ class Cancelling:
                 error = thrown
 
 
-@pytest.fixture(scope="module", params=KINDS_BY_SPEED)
+@pytest.fixture(scope="module", params=MAIN_KINDS)
 def d(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Dict]:
     options = Options(durability="process", scrub_bytes_per_second=0)  # scrubbing opens a file, and tests count files
     with alone(tmp_path_factory.mktemp("cancelled") / "d", request.param, timeout=60.0, options=options) as opened:
@@ -220,7 +220,7 @@ SCENARIOS: list[tuple[Scenario, int]] = [
 EACH_HOW = pytest.mark.parametrize("how", ["at once", "late", "again and again"])
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @EACH_HOW
 @pytest.mark.parametrize(("scenario", "least"), SCENARIOS, ids=lambda value: getattr(value, "__name__", ""))
 def test_cancelled_wherever_it_waits(d: Dict, how: How, scenario: Scenario, least: int) -> None:

@@ -52,7 +52,7 @@ CALLS = {
 }
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("copy", [True, "k", False])
 @pytest.mark.parametrize("call", CALLS)
 @in_a_loop

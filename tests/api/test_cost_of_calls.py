@@ -142,6 +142,7 @@ def add_others(d, watchers, stack, numbers):
 OPTIONS = replace(STEADY, durability="process", scrub_bytes_per_second=0)
 
 
+@pytest.mark.exhaustive
 def test_other_keys_watches_queues_and_quotas_cost_a_call_nothing(tmp_path, work):
     """With ten times as many unrelated keys, watches, queues and quotas, a call runs no more lines of Python, whether
     in the caller, in its node or on a follower. Only the statements in `MUST_GROW` are exceptions."""
@@ -268,6 +269,7 @@ def work_inside(work, d, size, scene):
     return found
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(
     ("kind", "work_in", "scene"),
     [
@@ -303,6 +305,7 @@ def test_every_public_method_is_measured():
         assert {name for name in methods if f".{name}(" not in calls} <= MANAGING
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("kind", ["own", "connected-none"])
 def test_an_update_costs_each_watch_only_its_own_changes(tmp_path, work, kind):
     """With four times as many watches and changes, delivering them is four times the work, not sixteen."""

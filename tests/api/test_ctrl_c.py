@@ -141,6 +141,7 @@ def test_a_worker(tmp_path, caplog, is_writing):
     assert "has not confirmed" in caplog.text
 
 
+@pytest.mark.slow
 def test_the_dict_is_closed_at_exit(tmp_path):
     """A program that dies of `KeyboardInterrupt` with a pending write exits and reports the write, although Python is
     no longer handling the exception when the dict is closed at exit."""

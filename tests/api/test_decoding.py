@@ -18,7 +18,7 @@ from replidict.cli.main import main
 from replidict.fsm.values.codec import decode, encode, encode_key
 from replidict.messages.client_messages import EncodedEntry
 from replidict.version import THIS
-from tests.support.clusters import KINDS_BY_SPEED, QUICK, Dict, alone, free_addresses, wait_until
+from tests.support.clusters import MAIN_KINDS, QUICK, Dict, alone, free_addresses, wait_until
 from tests.support.concurrency import in_threads
 from tests.support.http import assert_problem, client_of
 from tests.support.internals import copy_of
@@ -48,7 +48,7 @@ def codec() -> Picky:
     return Picky()
 
 
-@pytest.fixture(params=KINDS_BY_SPEED)
+@pytest.fixture(params=MAIN_KINDS)
 def empty(tmp_path: Path, codec: Picky, request: pytest.FixtureRequest) -> Iterator[Dict]:
     with alone(tmp_path / "d", request.param, codec=codec, options=QUICK, timeout=60.0) as opened:
         wait_until(lambda: opened.status().feature_level == THIS.level, "the level is raised")

@@ -188,6 +188,7 @@ async def test_a_nested_edit_is_refused(d):
     assert d.snapshot() == {"a": [1]}
 
 
+@pytest.mark.slow
 def test_six_writers_on_three_nodes_lose_nothing_when_the_leader_is_killed():
     """Six threads on three followers edit one list while the leader of five nodes is killed. Each block runs exactly
     once, and each change is stored."""

@@ -241,6 +241,7 @@ def _cut(d: Dict, others: list[Dict]) -> None:
     node_of(d).call(lambda: wire_of(d).cut(addresses)).result()
 
 
+@pytest.mark.slow
 def test_a_linearizable_read_shows_nothing_that_is_over(nodes: list[Dict]) -> None:
     """Once a key has expired by the leader's clock, no linearizable read on any node returns it."""
     leader = node_of(leader_of(nodes))
@@ -366,6 +367,7 @@ def test_without_deadlines_nothing_ticks(tmp_path: Path) -> None:
         assert copy_of(d).cluster_clock.next_deadline() == float("inf")
 
 
+@pytest.mark.slow
 def test_a_reboot_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If all machines are rebooted, the downtime doesn't count towards ttls. The key expires later as usual, and the
     lock that was held before can be acquired with a higher token."""
@@ -526,6 +528,7 @@ def test_closing_ends_leases_though_an_answer_is_lost(tmp_path: Path) -> None:
         assert "service" not in d
 
 
+@pytest.mark.slow
 def test_after_a_fork_leases_are_the_parents(d: Dict) -> None:
     """A forked child holds none of its parent's leases and locks: `check` raises there, and the parent keeps them."""
     with d.lease() as lease, d.lock("x") as held:

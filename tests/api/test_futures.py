@@ -51,6 +51,7 @@ def test_closing_waits_for_what_was_submitted(tmp_path: Path, share: bool) -> No
         assert len(reopened) == 2_000
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork")
 @pytest.mark.parametrize("share", [False, True])
 def test_the_end_of_a_forked_process_waits_for_what_was_submitted(tmp_path: Path, share: bool) -> None:
@@ -68,6 +69,7 @@ def test_the_end_of_a_forked_process_waits_for_what_was_submitted(tmp_path: Path
         assert child.exitcode == 0 and len(d) == 500
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork")
 @pytest.mark.parametrize("share", [False, True])
 def test_the_end_of_a_forked_process_waits_for_its_threads(tmp_path: Path, share: bool) -> None:

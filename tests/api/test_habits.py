@@ -76,6 +76,7 @@ def test_resizing_a_quota_without_evict(any_dict):
     d.set_quota("cache/more/", "2MB", evict=False)
 
 
+@pytest.mark.slow
 def test_a_directory_is_opened_again(tmp_path):
     """Opening a directory that is in use raises an error with advice, which depends on whether this process or another
     one has it open."""

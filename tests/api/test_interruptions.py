@@ -87,7 +87,7 @@ def for_each_kind(codes: dict[str, str]) -> list[Any]:
     others run much of the same code, so there the pieces take turns."""
     return [
         *(pytest.param("own", [code], id=name) for name, code in codes.items()),
-        *(pytest.param(kind, list(codes.values()), id=kind) for kind in MAIN_KINDS[1:]),
+        *(pytest.param(*kind.values, list(codes.values()), id=kind.values[0]) for kind in MAIN_KINDS[1:]),
     ]
 
 
@@ -97,6 +97,7 @@ def run_with(program: str, path: Path, kind: str, **values: object) -> str:
         return run(f"globals().update({values!r}, open_dict=lambda: {in_a_program(open_dict)})\n{program}")
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(("kind", "handlers"), for_each_kind(INTERRUPTING))
 def test_an_interruption_between_any_two_lines(tmp_path: Path, kind: str, handlers: list[str]) -> None:
     """A signal handler can interrupt a call between any two lines, also in `threading`, and use the dict. Both calls
@@ -132,6 +133,7 @@ print("fine")
     assert run_with(program, tmp_path, kind, handlers=handlers, calls=[*INTERRUPTED.values()]) == "fine\n"
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_interrupted_call_leaves_nothing_queued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     """If Ctrl-C interrupts a write while there is no leader, the write is not sent later, when there is one. A read is
@@ -158,6 +160,7 @@ IN_THE_NODES_THREAD = {
 }
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(("kind", "finalizers"), for_each_kind(IN_THE_NODES_THREAD))
 def test_a_finalizer_at_any_line_of_the_nodes_thread(tmp_path: Path, kind: str, finalizers: list[str]) -> None:
     """A finalizer may run in the node's thread, between any two lines that deal with leases and locks, and nothing
@@ -254,6 +257,7 @@ WAITING: dict[str, tuple[Callable[[Dict], object], type[ReplidictError]]] = {
 }
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.filterwarnings("ignore:.*was not closed:ResourceWarning")  # the watches whose next() is refused
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_nodes_own_thread_is_not_kept_waiting(tmp_path: Path, kind: str) -> None:
@@ -508,6 +512,7 @@ threading.Thread(target=work).start()
     assert run(program, tmp_path, *free_addresses(2)) == "fine\n"
 
 
+@pytest.mark.further_cases_exhaustive
 def test_functions_at_exit_find_the_dict_open(open_dict: Opener) -> None:
     """Functions registered with `atexit`, before or after the dict was opened, can still write to it. It is closed
     after them."""
@@ -554,6 +559,7 @@ def test_another_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 # -- frozen time ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", KINDS)
 def test_frozen_time_freezes_no_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     """Calls without a majority time out even if the program has frozen `time.monotonic` and `time.time`."""

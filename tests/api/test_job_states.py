@@ -185,6 +185,7 @@ def test_forgetting_the_transaction_is_warned_of(d):
         jobs.put(4, t)
 
 
+@pytest.mark.slow
 def test_a_destroyed_queue_or_stream_leaves_nothing_behind(d):
     """`destroy` removes all entries and bookkeeping of a queue or stream, at most `PER_ENTRY_MAX` keys per command.
     Other keys under the prefix stay, and numbering starts at 1 again."""

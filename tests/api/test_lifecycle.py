@@ -273,6 +273,7 @@ def test_no_thread_to_run_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, le
         reopened["a"] = 1
 
 
+@pytest.mark.slow
 def test_no_thread_to_look_up_a_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the system can't start a thread to look up a peer's name, the node goes on and tries again."""
     address, nobody = free_addresses(2)
@@ -308,7 +309,7 @@ IN_USE: dict[str, tuple[Callable[[Dict], Any], Callable[[Any], object]]] = {
 """Objects that a program gets from a dict, each with a call that works only while the dict is open."""
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("name", IN_USE)
 def test_what_is_in_use_keeps_its_dict_open(open_dict: Opener, name: str) -> None:
     """Unless the program closes it, a dict stays open while anything refers to it, even if that is only a watch, a lock
@@ -391,12 +392,14 @@ def assert_exits_with_a_warning(opening: str, then: str) -> None:
     assert "Traceback" not in ended.stderr
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 def test_interpreter_exits_when_forgotten(open_dict: Opener) -> None:
     """If the program does not call `close`, the interpreter still exits, with a warning."""
     assert_exits_with_a_warning(in_a_program(open_dict), "d['a'] = 1")
 
 
+@pytest.mark.slow
 def test_interpreter_exits_when_no_peer_is_running(tmp_path: Path) -> None:
     """A program that doesn't close its dict still exits, with a warning, even if none of the node's peers is
     running."""
@@ -406,7 +409,8 @@ def test_interpreter_exits_when_no_peer_is_running(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 def test_forgotten_with_warnings_as_errors(open_dict: Opener) -> None:
     """If warnings are errors, a dict that the program forgot to close is closed anyway, and its directory can be opened
     again."""
@@ -425,7 +429,8 @@ print("opened again", flush=True)
     assert "ResourceWarning" in ended.stderr
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("end", ["", "atexit.register(d.close)"])
 def test_waiting_daemon_threads_end_silently(open_dict: Opener, end: str) -> None:
     """When the program ends, daemon threads that wait for a dict print no traceback. Other exceptions in them are still
@@ -463,6 +468,7 @@ stepped.wait()
 # -- gevent -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_gevent_patched_first(tmp_path: Path) -> None:
     """A dict works in greenlets, and its directory can be opened again as soon as `close` returns."""
     script = """
@@ -479,7 +485,8 @@ print("fine")
     assert (ended.returncode, ended.stdout) == (0, "fine\n"), ended.stderr
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("kind", KINDS[2:])  # the test above has the others
 def test_gevent_with_a_node_in_another_process(tmp_path: Path, kind: str) -> None:
     """Greenlets can read and write a dict whose node runs in another process."""
@@ -522,6 +529,7 @@ for share in (False, True):
 FORKS = pytest.mark.skipif(sys.platform == "win32", reason="there is no fork")
 
 
+@pytest.mark.slow
 @FORKS
 def test_fork_child_gets_closed_error(d: Dict) -> None:
     """In a forked child, every operation raises `ClosedError`, `close` does nothing, and `status` and `repr` work. That
@@ -541,6 +549,7 @@ def test_fork_child_gets_closed_error(d: Dict) -> None:
     assert result == repr((True, None, True)) and d["a"] == 1
 
 
+@pytest.mark.slow
 @FORKS
 def test_a_future_of_the_parent(any_dict: Dict) -> None:
     """A forked child can't learn whether a write of its parent was applied, so the future raises `OutcomeUnknown` at
@@ -551,7 +560,8 @@ def test_a_future_of_the_parent(any_dict: Dict) -> None:
         assert in_child(lambda: raised_by(future.result)) == repr(OutcomeUnknown)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @FORKS
 def test_fork_and_ordinary_exit(open_dict: Opener) -> None:
     """A forked child that exits normally, and so runs the `atexit` functions, disturbs neither its parent's dict nor
@@ -573,6 +583,7 @@ with {in_a_program(open_dict)} as d:
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "{'a': 1, 'b': 2}\n", "")
 
 
+@pytest.mark.slow
 @FORKS
 def test_fork_child_opens_its_own(d: Dict, tmp_path: Path) -> None:
     """A child can open its own dict."""
@@ -590,6 +601,7 @@ def open_sockets() -> set[str]:
     return {path for _, path in open_descriptors() if path.startswith("socket:")}
 
 
+@pytest.mark.slow
 @FORKS
 def test_fork_does_not_disturb_the_cluster(tmp_path: Path) -> None:
     """A fork closes no connection, changes no leader and adds no log entry. The child keeps neither ports nor
@@ -609,6 +621,7 @@ def test_fork_does_not_disturb_the_cluster(tmp_path: Path) -> None:
         assert connections == [[peer.connections for peer in copy_of(n).engine.peers.values()] for n in nodes]
 
 
+@pytest.mark.slow
 @FORKS
 def test_fork_while_others_write(any_dict: Dict) -> None:
     """If a process forks while its threads are writing, they go on writing, and the child does not hang."""

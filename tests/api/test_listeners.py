@@ -73,7 +73,7 @@ async def test_a_coroutine_is_awaited_and_may_use_the_dict(any_dict, monkeypatch
     assert events == [("old", Flag(True), 1), ("new", Flag(False), 2)]
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("kind", KINDS)
 def test_after_falling_behind_it_gets_the_differences(tmp_path, kind):
     """If a listener falls behind the history, it gets one event for each key that has changed or was deleted since it
@@ -96,6 +96,7 @@ def test_after_falling_behind_it_gets_the_differences(tmp_path, kind):
             assert events.next() == [("set", "last", 0, None)]
 
 
+@pytest.mark.slow
 def test_no_key_is_missed_through_an_election_and_a_snapshot(caplog):
     """A listener on the leader misses no key, although its node is cut off until the others have compacted their logs,
     and catches up by a snapshot."""
@@ -241,6 +242,7 @@ async def test_the_callback_may_close_its_listener(d, caplog):
     assert keys == ["a", "a"] and "still running" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="there is no fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_gets_no_calls(tmp_path):

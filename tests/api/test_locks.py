@@ -440,6 +440,7 @@ def test_work_that_outlasts_stop_loses_its_lock(d: Dict, monkeypatch: pytest.Mon
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_work_that_fails_is_reported_and_tried_again(d: Dict, caplog: pytest.LogCaptureFixture) -> None:
     """If the function of `run_as_leader` raises an error, the error is logged and kept in `candidate.error`, and the
     lock is released. The function is tried again after a pause, until it returns normally."""

@@ -237,6 +237,7 @@ def test_a_node_without_readers_builds_its_index_while_it_commits(replidict_dict
     assert machine.key_index.others(None, None) == sorted(machine.find(key).key for key in range(20) if key in d)
 
 
+@pytest.mark.slow
 def test_the_first_attempt_commits_beside_a_busy_writer(dict_of_module):
     """A transaction that reads 3,000 keys under one prefix never conflicts with a thread that keeps writing under
     another prefix."""

@@ -19,7 +19,7 @@ from replidict.aio.async_dict import commit
 from replidict.api.core import DictCore
 from replidict.api.transaction import Commit
 from tests.support import clusters
-from tests.support.clusters import KINDS_BY_SPEED, QUICK, Dict, opener_for
+from tests.support.clusters import MAIN_KINDS, QUICK, Dict, opener_for
 from tests.support.internals import copy_of, runner_of
 
 Dicts = list[Dict]
@@ -45,7 +45,7 @@ def codec() -> Json:
     return Json()
 
 
-@pytest.fixture(scope="module", params=KINDS_BY_SPEED)
+@pytest.fixture(scope="module", params=MAIN_KINDS)
 def cluster(codec: Json, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Dicts]:
     """Three dicts of one kind, each with a node of its own."""
     root = tmp_path_factory.mktemp("codecs")
@@ -99,6 +99,7 @@ def test_adding(cluster: Dicts) -> None:
     assert 0 < (d.ttl("brief") or 0) <= 60.1
 
 
+@pytest.mark.slow
 def test_writes_on_other_nodes_count(cluster: Dicts) -> None:
     """With a custom codec, `compare_and_set` and `increment` see every write that another node has acknowledged before
     the call, even if the call then changes nothing."""
@@ -115,6 +116,7 @@ def test_writes_on_other_nodes_count(cluster: Dicts) -> None:
         assert not node.compare_and_set("k", n + 1, 0)
 
 
+@pytest.mark.slow
 def test_many_add_at_a_time(cluster: Dicts) -> None:
     """Concurrent increments on all nodes are applied once each, and each returns a different number."""
 

@@ -111,6 +111,7 @@ def test_a_token_sees_only_the_quotas_that_it_may_read(tmp_path):
                 d["app/new"] = 1
 
 
+@pytest.mark.slow
 def test_the_archive_agrees_at_every_revision(tmp_path, monkeypatch):
     """Replaying an archive evicts the same keys at each revision as the live dict did. That includes batched writes, an
     eviction that takes several entries, and a replay that keeps its values in a file."""

@@ -225,6 +225,7 @@ def test_closing_the_dict(tmp_path):
         assert "key" not in d
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="no fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_leaves_the_key_alone(d):

@@ -1,6 +1,7 @@
 """A location that looks remote never becomes a local path without a warning."""
 
 import sys
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -8,7 +9,6 @@ from click.testing import CliRunner
 
 from replidict import Archive, ReplicatedDict
 from replidict.cli.main import main
-from replidict.contrib.cachelib import ReplidictCache
 from replidict.runtime.paths import warn_of_remote_directory, warn_of_remote_file
 from tests.support.clusters import QUICK, free_addresses
 
@@ -67,7 +67,9 @@ def test_local_paths_do_not_look_remote(recwarn):
         lambda d: ReplicatedDict.restore("backup", REMOTE),
         lambda d: ReplicatedDict.restore(REMOTE, "node"),
         lambda d: Archive(REMOTE),
-        lambda d: ReplidictCache(path=REMOTE),
+        pytest.param(
+            lambda d: import_module("replidict.contrib.cachelib").ReplidictCache(path=REMOTE), marks=pytest.mark.slow
+        ),
         lambda d: d.backup(REMOTE),
     ],
 )

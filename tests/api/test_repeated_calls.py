@@ -1,14 +1,13 @@
 """Nothing keeps growing in a program that repeats its calls with ever new names, values and numbers.
 
 The tests count what can be reached from a dict and its node, so a few dozen repetitions show a leak of one entry each.
-Set `REPLIDICT_REPEATS=2000` for a long run.
+For a long run, pass `--effort=125 -o faulthandler_timeout=0`.
 """
 
 import asyncio
 import gc
 import inspect
 import logging
-import os
 import queue
 import re
 import sqlite3
@@ -40,7 +39,6 @@ from tests.support.clusters import (
     QUICK,
     alone,
     cluster,
-    credentials,
     free_addresses,
     opener_for,
     set_timeout,
@@ -48,8 +46,9 @@ from tests.support.clusters import (
 )
 from tests.support.every_call import PREFIXES, USES, administration, do, name, run_without_loop, ttl
 from tests.support.internals import copy_of
+from tests.support.tiers import EFFORT
 
-REPEATS = int(os.environ.get("REPLIDICT_REPEATS", "16"))
+REPEATS = 16 * EFFORT
 SMALL = replace(QUICK, durability="process", log_retain=5, history_entries=20, snapshot_retain=0)
 SHORT = 0.002
 OWN = re.compile(r"replidict\.(?!contrib|testing|cli|http)")
@@ -135,7 +134,8 @@ def test_every_call_is_repeated():
     assert methods - set(re.findall(r"\.(\w+)\(", inspect.getsource(every_call))) == rare | with_files
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("kind", [*KINDS, "token"])
 def test_calls_that_succeed(tmp_path, kind, monkeypatch):
     """Repeating successful calls, from threads and coroutines, makes no container grow in the program or in its
@@ -143,7 +143,7 @@ def test_calls_that_succeed(tmp_path, kind, monkeypatch):
     monkeypatch.setattr("replidict.client.remote_reads.RECENT_ROWS", 10)
     with ExitStack() as stack:
         how = {"options": SMALL, "timeout": 60}
-        security = {"secret": "s" * 32} if kind == "token" else credentials()
+        security = {"secret": "s" * 32} if kind == "token" else {}
         d = stack.enter_context(ReplicatedDict(tmp_path, address=free_addresses(1)[0], **how, **security))
         node = d
         if kind == "token":
@@ -209,7 +209,8 @@ def fail_repeatedly(d, waits, numbers):
         list(pool.map(run_without_loop, [attempt(wait, d, n) for wait in waits for n in numbers]))
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("kind", KINDS)
 def test_calls_that_time_out_or_are_cancelled(tmp_path, kind):
     """Repeating calls that time out or are cancelled during an outage makes no container grow in the program or in its
@@ -233,6 +234,7 @@ def test_calls_that_time_out_or_are_cancelled(tmp_path, kind):
         assert_steady([d, node], partial(fail_repeatedly, d, [*WAITS, *more]))
 
 
+@pytest.mark.slow
 def test_calls_that_wait_for_the_copy(d):
     """Reads that time out or are cancelled while the local copy is not readable leave nothing behind in memory."""
     copy_of(d)._has_what_readers_saw = lambda: False
@@ -241,6 +243,7 @@ def test_calls_that_wait_for_the_copy(d):
     assert_steady([d], partial(fail_repeatedly, d, [lambda d, n: d.get(name(n)), _snapshot]))
 
 
+@pytest.mark.slow
 def test_a_removed_quota_is_forgotten_without_another_write(tmp_path):
     """Removing a quota frees its entry in the `QuotaTable` at once, not only at the next write."""
     with ReplicatedDict(tmp_path) as d:
@@ -250,6 +253,7 @@ def test_a_removed_quota_is_forgotten_without_another_write(tmp_path):
         assert not census([d])["QuotaTable"]
 
 
+@pytest.mark.slow
 def test_a_registration_keeps_no_old_values(tmp_path):
     """A client without a local copy keeps no values of its registration in its watch history, only the fact that the
     key was stored."""

@@ -157,7 +157,6 @@ def test_typed_views_and_codecs(tmp_path, custom):
         assert users.delete("ann", revision=revision) and d == {}
 
 
-@pytest.mark.simulated
 def test_one_of_the_nodes_that_race_wins():
     """When simulated nodes race to create a key with `set_if`, exactly one wins. It can rewrite the key with the
     returned revision, but can't delete it with an older one."""

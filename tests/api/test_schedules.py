@@ -388,7 +388,7 @@ def test_a_token_for_the_queue_is_enough(tmp_path, clock, copy):
             wait_until(lambda: schedule.next_run is None, "the schedule has ended")
 
 
-@pytest.mark.simulated
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_in_a_simulation_with_faults(seed):
     """In a simulation with faults, a schedule follows simulated time, and puts its jobs in order and without
@@ -418,6 +418,7 @@ def test_a_schedule_outlasts_clear_and_ends_with_its_dict(d, clock):
         schedule_every_minute(d)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_does_not_inherit_a_schedule(d, clock):

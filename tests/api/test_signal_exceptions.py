@@ -3,7 +3,6 @@
 import dis
 import gc
 import json
-import os
 import random
 import signal
 import sys
@@ -23,10 +22,11 @@ from replidict.local_copy.runner import ThreadRunner
 from tests.support.clusters import QUICK, alone
 from tests.support.every_call import USES, administration, name, run_without_loop, transactions
 from tests.support.line_interrupts import PACKAGE
+from tests.support.tiers import EFFORT
 
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # an interrupted use closes nothing
 
-PLACES = int(os.environ.get("REPLIDICT_SIGNAL_PLACES", "6"))
+PLACES = 6 * EFFORT
 """At how many places each use is interrupted."""
 
 SIGNAL = signal.SIGINT  # Windows has few others
@@ -127,6 +127,7 @@ async def typed_values(d, n):
     assert view["file"] == view.get("file")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", pytest.param("connected-part", marks=pytest.mark.slow)])
 def test_every_call_passes_the_exception_on(tmp_path, kind):
     """If a signal handler raises an exception in the middle of any call, the caller gets that exception unchanged, and
@@ -141,6 +142,7 @@ def test_every_call_passes_the_exception_on(tmp_path, kind):
             interrupt(d, use)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use", [values, typed_values])
 def test_so_do_calls_with_a_custom_codec(tmp_path, use):
     """With a custom codec, too, an exception from a signal handler reaches the caller unchanged."""
@@ -152,6 +154,7 @@ def first_place(places, function):
     return next(each for each in places if each[0].co_qualname == function)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "function", ["DirectoryLock._hold", "DiskSpace._adjust_ballast", "stuck_after", "DictCore.owning"]
 )
@@ -170,6 +173,7 @@ def test_so_does_opening(tmp_path, function):
     work()
 
 
+@pytest.mark.slow
 def test_a_dict_whose_closing_was_interrupted_is_closed_with_its_last_reference(tmp_path):
     d = ReplicatedDict(tmp_path, options=FAST, timeout=60)
     with patch.object(ThreadRunner, "_revoke", side_effect=TimeLimit), suppress(TimeLimit):
@@ -180,6 +184,7 @@ def test_a_dict_whose_closing_was_interrupted_is_closed_with_its_last_reference(
         assert len(reopened) == 0
 
 
+@pytest.mark.slow
 def test_only_a_codecs_own_errors_are_wrapped(tmp_path):
     """An exception from a signal handler passes through a codec unchanged, even if the codec wraps it. The same class
     of exception becomes a `DecodingError` if the codec raises it itself, even while a signal's exception is being
@@ -206,6 +211,7 @@ def test_only_a_codecs_own_errors_are_wrapped(tmp_path):
                 d["key"]
 
 
+@pytest.mark.slow
 def test_a_transaction_that_has_read_stale_data_does_not_run_again(d):
     """`transact` normally drops the error of a run that has read stale data, and runs again. An exception from a signal
     handler is raised to the caller instead."""

@@ -251,7 +251,8 @@ def connect(node, request):
         d.close()
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.filterwarnings("ignore:the prefix .* doesn't end with a separator")  # any key also serves as a prefix
 def test_calls_that_name_something(node, connect):
     """A call that names a key, lock, queue or stream works if the token allows that prefix. Otherwise it raises

@@ -253,6 +253,7 @@ def test_a_body_that_fails_on_what_is_not_current_runs_again(d: Dict) -> None:
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("face", ["threads", "coroutines"])
 def test_nothing_is_decided_on_an_old_copy(face: str) -> None:
     """If a node's copy is behind, a body that fails, only reads, or clears the dict runs again when the copy is up to
@@ -418,6 +419,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dict]:
         yield opened
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     st.dictionaries(_keys, _values), st.lists(st.tuples(st.sampled_from(sorted(CALLS)), _keys, _values), max_size=12)
@@ -542,6 +544,7 @@ def test_scan(d: Dict) -> None:
 # -- fairness ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_everybody_has_a_turn(tmp_path: Path) -> None:
     """When twelve callers on three nodes append to the same key, each gets at least a quarter of its fair share."""
     with cluster(tmp_path, 3, options=QUICK) as nodes:

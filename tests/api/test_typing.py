@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 PROGRAM = """\
@@ -180,7 +182,7 @@ def refused(tmp_path_factory: pytest.TempPathFactory) -> set[tuple[str, int]]:
     folder = tmp_path_factory.mktemp("typing")
     for name, text in (PROGRAMS | {"views": TYPED_VIEWS}).items():
         (folder / f"{name}.py").write_text(f"{text}\n# mypy: no-warn-unused-ignores\n")
-    options = ["--strict", "--no-error-summary", "--hide-error-context"]  # these can use the cache of `make types`
+    options = ["--strict", "--no-error-summary", "--hide-error-context"]  # these can use the cache of `make lint`
     mypy = [sys.executable, "-m", "mypy", *options, *map(str, folder.iterdir())]
     done = subprocess.run(mypy, capture_output=True, text=True, check=False, cwd=ROOT)
     assert done.stderr == ""
@@ -206,7 +208,7 @@ def test_mypy_infers_the_types_of_views(refused: set[tuple[str, int]]) -> None:
     assert {line for program, line in refused if program == "views"} == WRONG_IN_VIEWS
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_pyright_infers_the_types_of_views(tmp_path: Path) -> None:
     """For a program with typed views, pyright reports exactly the lines that are marked as wrong."""
     (tmp_path / "views.py").write_text(TYPED_VIEWS)

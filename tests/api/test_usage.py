@@ -9,7 +9,7 @@ from replidict import ReplicatedDict
 from replidict.fsm import key_map
 from replidict.local_copy import usage
 from replidict.testing import simulate
-from tests.support.clusters import cluster, credentials
+from tests.support.clusters import cluster
 from tests.support.two_programs import node_and_token
 
 
@@ -42,7 +42,7 @@ def test_many_groups_arrive_whole_and_in_order(tmp_path):
     sizes = {f"{number}/": number % 97 for number in range(10_000, 15_000)}
     with cluster(tmp_path, 1) as [node]:
         node.update({prefix + name: bytes(size) for name in "ab" for prefix, size in sizes.items()})
-        with ReplicatedDict.connect(node.status().address, copy=False, timeout=60, **credentials()) as d:
+        with ReplicatedDict.connect(node.status().address, copy=False, timeout=60) as d:
             found = asyncio.run(d.aio.usage())
         assert found == node.usage()
     assert key_counts(found) == [(prefix, 2) for prefix in sorted(sizes, key=lambda each: (-sizes[each], each))]

@@ -265,6 +265,7 @@ def test_a_signal_handler_may_close_what_waits(d: Dict) -> None:
         signal.signal(signal.SIGALRM, before)
 
 
+@pytest.mark.slow
 def test_a_forked_child_has_no_watch(d: Dict) -> None:
     """In a forked child, a watch of the parent's dict raises `ClosedError`, as the dict does, and does not just end."""
     with d.watch() as watch:

@@ -732,6 +732,7 @@ d.queue("jobs/", max_attempts=1).work(handle, grace=0.05)
 """
 
 
+@pytest.mark.slow
 @POSIX
 def test_sigterm_in_mid_job_uses_no_attempt(tmp_path):
     """On SIGTERM, a process whose handler is still asleep exits with status 0, and the job loses no attempt. A child
@@ -750,6 +751,7 @@ def test_sigterm_in_mid_job_uses_no_attempt(tmp_path):
 # -- faults ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_worker_outlasts_a_minute_without_a_majority_and_a_failover(start):
     """A worker whose node is cut off for a minute runs the job that was added meanwhile. It also keeps working after
     the old leader is killed. Each job needs only one attempt."""
@@ -778,6 +780,7 @@ def test_a_worker_outlasts_a_minute_without_a_majority_and_a_failover(start):
         assert (seen, worker.error) == ([("meanwhile", 1), ("afterwards", 1)], None)
 
 
+@pytest.mark.slow
 def test_a_job_that_ends_during_an_outage_is_finished_afterwards(start):
     """If a handler returns during an outage, its job is finished after the outage, and doesn't run again. The outage is
     longer than the dict's timeout, but shorter than the queue's ttl."""

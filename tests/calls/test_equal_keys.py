@@ -96,7 +96,7 @@ def outcome(stored: Any, d: Any, call: Callable[[], object]) -> object:
         return (KeyError if isinstance(error, KeyError) else TypeError), dict(d)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(("stored", "asked"), [*EQUAL, *(("a", key) for key in [*NONE, *UNHASHABLE])], ids=named)
 def test_as_dict_does(d: ReplicatedDict[Any, Any], stored: Any, asked: Any) -> None:
     """Lookups find and refuse the same keys as those of `dict`, also in a transaction."""

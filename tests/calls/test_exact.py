@@ -40,7 +40,8 @@ def d(dict_of_module):
     return emptied(dict_of_module)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("first", range(0, 600, 200))
 def test_no_value_changes_silently(replidict_dict, first):
     """For random classes and values, a typed write warns if and only if the value would be read back changed.

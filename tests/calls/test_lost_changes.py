@@ -7,7 +7,6 @@ import ast
 import asyncio
 import dis
 import inspect
-import os
 import pickle
 import warnings
 from contextlib import suppress
@@ -20,6 +19,7 @@ from replidict import LostChangeWarning, ReplicatedDict
 from replidict.calls import lost_changes
 from replidict.calls.lost_changes import MUTATORS, MUTATORS_WITH_RESULT
 from tests.support.clusters import QUICK, wait_until
+from tests.support.tiers import EFFORT
 
 VALUES = {"dict": {"n": 1, "list": [1], "dict": {"n": 1}}, "list": [2, 1], "set": {1}, "bytes": bytearray(1), "n": 1}
 
@@ -324,11 +324,12 @@ def suspects_in(code):
             yield from suspects_in(constant)
 
 
+@pytest.mark.slow
 def test_the_bytecode_check_agrees_with_the_syntax_of_the_standard_library():
     """In modules of the standard library, every expression that the bytecode check suspects of being changed is also
-    changed according to the syntax tree. REPLIDICT_STDLIB='**/*.py' checks all modules."""
+    changed according to the syntax tree. A higher `--effort` checks all modules."""
     suspects = 0
-    for path in Path(ast.__file__).parent.glob(os.environ.get("REPLIDICT_STDLIB", "[cd]*.py")):
+    for path in Path(ast.__file__).parent.glob("**/*.py" if EFFORT > 1 else "[cd]*.py"):
         try:
             with warnings.catch_warnings(action="ignore"):
                 tree = ast.parse(path.read_bytes())

@@ -16,7 +16,7 @@ from replidict import Lock, ReplicatedDict, Semaphore
 from replidict.errors import ReplidictError
 from replidict.fsm import commands as cmd
 from replidict.local_copy.proposals import Write
-from tests.support.clusters import KINDS_BY_SPEED, QUICK, Dict, alone, wait_until
+from tests.support.clusters import MAIN_KINDS, QUICK, Dict, alone, wait_until
 
 
 class Name(StrEnum):
@@ -42,7 +42,7 @@ ODD: tuple[Any, ...] = (
 )
 
 
-@pytest.fixture(params=KINDS_BY_SPEED)
+@pytest.fixture(params=MAIN_KINDS)
 def kind(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -108,6 +108,7 @@ async def _acquire(d: Dict, odd: Any) -> None:
         await lock.release()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:watch.None. watches the key None")
 def test_no_argument_stops_a_node_or_spoils_its_log(tmp_path: Path, kind: str) -> None:
     """Whatever odd argument a public call gets, it either works or raises a short error. The node keeps running, and

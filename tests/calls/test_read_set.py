@@ -87,6 +87,7 @@ def test_a_function_that_only_reads_runs_once_on_a_current_copy(replidict_dict):
     assert d.transact(lambda t: (t["a"], write_concurrently(d.increment, "a")), attempts=1) == (1, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("history", [3, 10_000])
 def test_all_reads_are_from_one_state(tmp_path, history):
     """A transaction's reads alternate at random with other writes. Everything that it has read was true at one

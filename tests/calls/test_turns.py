@@ -33,7 +33,6 @@ async def until_locked(d):
         await asyncio.sleep(0.1)
 
 
-@pytest.mark.simulated
 @pytest.mark.parametrize("read", [lambda t: t.get("p/a"), lambda t: t.scan("p/")], ids=["key", "prefix"])
 def test_the_locks_of_a_body_that_hangs_end_at_its_deadline(read):
     """If a transaction holds the lock on its keys and its body hangs, the lock is released at the transaction's
@@ -57,7 +56,6 @@ def test_the_locks_of_a_body_that_hangs_end_at_its_deadline(read):
     assert len(waited) == 3 and all(8 <= seconds < 10 for seconds in waited), waited
 
 
-@pytest.mark.simulated
 def test_a_waiter_keeps_its_place_however_slow_those_before_it_are():
     """Transactions that wait for a key's lock keep their order, even if each holder takes longer than the lock's ttl.
     Each runs once without the lock and once with it."""
@@ -103,7 +101,6 @@ def test_a_thread_that_stalls_past_its_deadline_leaves_nothing_behind(replidict_
     assert not (copy.locks.asked or copy.locks.lines or copy.locks.checks or (line and line._waiters))
 
 
-@pytest.mark.simulated
 def test_a_call_that_loses_in_its_turn_does_not_deadlock():
     """A transaction that holds the locks on "a" and "b" and still loses a conflict must not deadlock. It has released
     "a" for its commit, and another call of its process waits for "b". A call on another node gets "a", and needs "b"
@@ -146,7 +143,6 @@ SCANS = {
 }
 
 
-@pytest.mark.simulated
 @pytest.mark.parametrize("read", SCANS.values(), ids=SCANS)
 def test_the_turn_of_a_scan_holds_up_only_transactions_that_write_there(read):
     """While a transaction holds the lock on a prefix that it has scanned, transactions that write a key or append to a
@@ -171,7 +167,6 @@ def test_the_turn_of_a_scan_holds_up_only_transactions_that_write_there(read):
     assert waited == {"key": True, "entry": True, "elsewhere": False}
 
 
-@pytest.mark.simulated
 def test_a_scan_waits_for_the_turn_of_a_transaction_over_the_whole_dict():
     """While a transaction holds the lock on the whole dict, another one that scans a prefix and writes waits for it. It
     runs exactly twice, instead of retrying again and again."""

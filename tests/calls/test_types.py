@@ -124,7 +124,7 @@ async def through_coroutines(a, kind, one):
     return [*found, view.sync["job"], await view.get("k"), *(await view.snapshot()).values(), await view.pop("k")]
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("name", KINDS)
 @settings(max_examples=2, deadline=None, phases=[Phase.generate])
 @given(data=st.data())
@@ -146,7 +146,7 @@ def test_every_way_of_reading_returns_what_was_written(dict_of_module, name, dat
     assert [(type(each), each) for each in found] == [(type(value), value)] * len(found)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("name", KINDS)
 @settings(max_examples=25, deadline=None)
 @given(data=st.data())
@@ -230,7 +230,7 @@ def changed(value, **fields):
     return value
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(
     ("kind", "value", "text"),
     [
@@ -404,6 +404,7 @@ def test_a_custom_codec_gets_plain_data(tmp_path):
         assert view.compare_and_set("k", value, value) and view.pop("k") == value
 
 
+@pytest.mark.slow
 def test_pydantic_is_optional():
     """Converting dataclasses doesn't import pydantic. If a type needs pydantic and it is not installed, the error says
     so."""

@@ -18,7 +18,7 @@ from tests.support.archives import s3_server
 from tests.support.clusters import free_addresses, wait_until
 from tests.support.serving import Serve, http_status, killed_at_exit, run, status
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs SIGKILL")]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.skipif(sys.platform == "win32", reason="needs SIGKILL")]
 
 LEFT_OPEN = """
 import sys, time, replidict.node.archiving

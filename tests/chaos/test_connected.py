@@ -22,6 +22,7 @@ from tests.support.processes import leader, own_addresses, processes, start_all
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.exhaustive
 def test_a_short_run(tmp_path):
     """While their node or the leader is killed, paused or cut off, clients keep their locks, no call fails, each write
     is applied once, reads are linearizable and in one order, a lock has one holder, and watches miss nothing. That
@@ -34,11 +35,13 @@ def test_a_short_run(tmp_path):
     assert found["turns at the lock"]
 
 
+@pytest.mark.exhaustive
 def test_a_small_crowd(tmp_path):
     """Clients spread over the nodes, write exactly once although the leader is killed, and leave no session."""
     assert crowd.run(tmp_path, clients=60, each=30, rounds=2)["violations"] == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("preload", [[], ["--preload"]], ids=["plain", "preload"])
 def test_gunicorn(tmp_path, preload):
     """Connected workers go on while a worker and the leader are killed. No write is lost or applied twice, no worker's

@@ -70,6 +70,7 @@ def test_leases_that_end_wrongly_are_found() -> None:
     assert check_kept({"k": 5}, {"k": 6})
 
 
+@pytest.mark.exhaustive
 def test_a_short_run(tmp_path: Path) -> None:
     """While leaders are killed and paused, no key expires early, every key expires, and the leases of living processes
     last (guarantee: Safe expiry and locks)."""

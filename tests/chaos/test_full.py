@@ -12,6 +12,7 @@ from tests.chaos.full import run
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's limit on memory")]
 
 
+@pytest.mark.exhaustive
 def test_a_short_run(tmp_path: Path) -> None:
     """`DictFull` comes before any member runs out of memory, also one that gets a snapshot of the full dict."""
     found = run(tmp_path, kinds="large", memory=256, rounds=0)

@@ -11,6 +11,7 @@ from tests.chaos.growth import run
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.exhaustive
 def test_a_short_run(tmp_path: Path) -> None:
     """One node becomes three, two are replaced (one of them while it is down), and two remain, with a kill -9 after
     each step. No acknowledged write is lost, no refused write appears, and all nodes are equal."""

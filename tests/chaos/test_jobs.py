@@ -40,6 +40,7 @@ def test_wrong_orders_are_found() -> None:
         assert check_orders(order | done, [], {"a"}, started)
 
 
+@pytest.mark.exhaustive
 def test_jobs_are_done_once_while_nodes_die(tmp_path: Path) -> None:
     """Every job is done exactly once, although nodes are killed. A job that kills its workers fails."""
     found = jobs.run(tmp_path, seconds=0, seed=1, plan=["kill one", "kill the leader"])

@@ -23,7 +23,7 @@ def run_or_skip(root: Path, **arguments: Any) -> dict[str, Any]:
         pytest.skip(str(error))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_short_run(tmp_path: Path) -> None:
     """After a simulated power cut in each scenario, the nodes start and have every acknowledged write (guarantee:
     Durable)."""
@@ -32,7 +32,7 @@ def test_a_short_run(tmp_path: Path) -> None:
     assert found["cuts"].keys() == STORIES.keys()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_unsynced_writes_are_lost(tmp_path: Path) -> None:
     """A node that doesn't sync its commits loses acknowledged writes in a power cut, and the checker reports that. This
     shows that the power cuts can reveal a loss."""

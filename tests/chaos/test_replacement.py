@@ -11,6 +11,7 @@ from tests.support.namespaces import run_in_namespaces
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.exhaustive
 def test_every_machine_is_destroyed_and_replaced(tmp_path: Path) -> None:
     """Five machines start with the same arguments. Under load, each is destroyed with its disk and its address, and
     replaced. No acknowledged write is lost, and nobody runs a command. After the loss of a voter, the cluster survives

@@ -15,6 +15,7 @@ from tests.chaos.work import Call, Journals, Note
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.exhaustive
 def test_a_short_run(tmp_path: Path) -> None:
     """Programs that share a dict start, fork, exit and are killed, and so is the node process. No write is lost or
     applied twice, and no process, socket or lock remains."""

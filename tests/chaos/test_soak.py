@@ -24,7 +24,7 @@ def test_only_lasting_growth_is_a_violation(figure, value, grows):
     assert bool(growing({("node", figure): [value(n) for n in range(400)]})) is grows
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_the_shortest_run(tmp_path):
     """The shortest soak run, in which all programs make all calls before and after a change of the members, finds no

@@ -76,6 +76,7 @@ def test_wrong_counters_are_found() -> None:
     assert check_counter("x", 7, [counted(1, 2, 8)], 8)[0]
 
 
+@pytest.mark.exhaustive
 def test_a_short_run_of_transactions(tmp_path: Path) -> None:
     """The leader is killed. In every state on every node the sum of all accounts is the same, each transfer is applied
     once or never, and no duty or seat is given away twice (guarantee: Serializable)."""
@@ -84,6 +85,7 @@ def test_a_short_run_of_transactions(tmp_path: Path) -> None:
     assert summary["transfers done"] > 20 and all(summary["states looked at"].values())
 
 
+@pytest.mark.exhaustive
 def test_a_short_run_of_increments(tmp_path: Path) -> None:
     """The leader is killed, and then two nodes. Each increment of the 64 threads counts once
     (guarantee: Exactly once)."""

@@ -100,6 +100,7 @@ def test_wrong_writes_are_found() -> None:
     assert check_writes(Truth([Feed("one", changes=HISTORY[1:])]), [Write("one", 1)], []) == ([], 1)
 
 
+@pytest.mark.exhaustive
 def test_a_short_run(tmp_path: Path) -> None:
     """A node is killed and replaced. Every watcher, in the process or over HTTP, gets every change once, whole and in
     order (guarantee: No missed changes)."""

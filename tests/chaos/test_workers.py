@@ -11,6 +11,7 @@ from tests.chaos.workers import Kill, run, served_again
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.exhaustive
 def test_a_short_run(tmp_path: Path) -> None:
     """On each of three hosts, a gunicorn worker or the node process is killed under load. No acknowledged write is
     lost or applied twice, each worker reads its own writes and never an older state, and no process or lock remains."""

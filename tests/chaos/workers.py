@@ -27,7 +27,7 @@ from urllib.parse import urlencode
 from replidict import ReplicatedDict
 from tests.chaos.account import Account, distribution
 from tests.chaos.loops import Loops
-from tests.support.clusters import credentials, wait_until
+from tests.support.clusters import wait_until
 from tests.support.processes import ROOT, is_idle, own_addresses
 from tests.support.share import is_alive, kill_node, left_nothing_behind, node_processes
 
@@ -234,7 +234,7 @@ def hosts_of_workers(root: Path, workers: int) -> Iterator[list[HostOfWorkers]]:
         hosts = []
         for number, address in enumerate(addresses):
             peers = [each for each in addresses if each != address]
-            host = HostOfWorkers(root, number, http_addresses[number], address=address, peers=peers, **credentials())
+            host = HostOfWorkers(root, number, http_addresses[number], address=address, peers=peers)
             hosts.append(host)
             stack.callback(host.close)
             command = [sys.executable, "-m", "gunicorn", "--workers", str(workers), "--bind", host.address]

@@ -45,6 +45,7 @@ def read_dict(*arguments):
     return {key: value for key, value, _ in read(*arguments)}
 
 
+@pytest.mark.slow
 @given(values)
 def test_every_value_has_a_line(value: Any) -> None:
     """Every value is written as one line of printable ASCII, and read back with the same types."""
@@ -64,7 +65,7 @@ def test_json_values_are_written_without_tags() -> None:
 ttls = st.none() | st.floats(0.001, 1e9)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @given(st.dictionaries(keys, st.tuples(values, ttls), max_size=8))
 def test_an_export_gives_back_an_equal_dict(entries: dict[Any, tuple[Any, float | None]]) -> None:
     """Keys and values of all types come back, in the same order and with their ttl."""
@@ -96,6 +97,7 @@ def test_settings_as_they_are_saved(data: bytes) -> None:
     assert read(data) == CLEAN
 
 
+@pytest.mark.slow
 def test_many_objects_take_linear_time() -> None:
     """A file with 100,000 objects, one on each line, is read in about a second, not in half a minute."""
     data = b"".join(b'{"%d": 1}\n' % number for number in range(100_000))
@@ -282,6 +284,7 @@ def test_a_dotenv_file(name):
         assert read_dict(data, name) == DOTENV_VALUES
 
 
+@pytest.mark.slow
 @given(
     st.dictionaries(st.from_regex(r"[A-Z_]+", fullmatch=True), st.text(st.characters(min_codepoint=1, codec="utf-8")))
 )

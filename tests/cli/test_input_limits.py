@@ -88,7 +88,7 @@ def test_a_huge_container_is_refused_before_it_is_encoded():
         encode_within({"a": [[object()] * 6000] * 2}, 10_000)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(
     ("words", "beginning", "most", "why"),
     [
@@ -116,6 +116,7 @@ main()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc to measure the memory in use")
 @pytest.mark.parametrize("words", [["import", "-"], ["set", "k", "--literal"]], ids=["import", "set"])
 def test_input_that_does_not_fit_into_memory(node, words):
@@ -143,7 +144,7 @@ LITERALS = {
 }
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(("text", "why"), LITERALS.values(), ids=LITERALS)
 def test_a_literal_past_the_limits(text, why):
     with pytest.raises(click.UsageError, match=why) as caught:

@@ -172,7 +172,8 @@ def test_damage_is_shown_beside_what_can_be_read(killed: Path) -> None:
     assert damage in json.loads(inspect(killed, "--json").stdout)["damage"]
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("name", [FILE_NAME, WAL])
 def test_it_agrees_with_the_node(killed: Path, tmp_path: Path, name: str) -> None:
     """Whichever bit is flipped, `inspect` reports "ok" only if a node can open the file. There is never a traceback."""

@@ -51,6 +51,7 @@ def test_a_stopped_node_runs_only_for_the_command(stopped, monkeypatch):
         assert d["k"] == "new"
 
 
+@pytest.mark.slow
 def test_a_program_replaces_the_node_of_a_command(stopped):
     """If a program opens a shared dict while commands run its node, the program's options take effect. A running
     `watch` command continues without a gap."""

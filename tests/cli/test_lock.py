@@ -220,6 +220,7 @@ def test_a_step_that_ignores_sigterm_is_killed_in_the_end(d, monkeypatch):
     assert not d.locks()
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(("target", "status"), [("command", INTERRUPTED), ("replidict", -signal.SIGINT)])
 def test_only_an_interrupted_replidict_dies_of_sigint(d, start, target, status):
     """`replidict` dies of SIGINT only if it got that signal itself. If only the command got it, `replidict` exits
@@ -234,6 +235,7 @@ def parent_of(pid):
     return psutil.Process(int(pid)).ppid()
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("victim", ["replidict", "watchdog", "command"])
 @needs_linux("a subreaper")
 def test_no_descendant_is_left_when_the_lock_is_released(d, start, victim):
@@ -295,6 +297,7 @@ def test_a_daemon_that_is_still_starting(d, tmp_path, monkeypatch):
     wait_until((tmp_path / "started").exists, "the daemon runs")
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("locale", [{}, {"LC_CTYPE": "C"}], ids=["as under cron", "C"])
 @needs_linux("a process's signals and first environment in /proc")
 def test_the_command_inherits_what_the_caller_gave(d, locale):
@@ -313,7 +316,8 @@ def test_the_command_inherits_what_the_caller_gave(d, locale):
         lines = subprocess.check_output(command, env=given, preexec_fn=prepare, timeout=60).splitlines()
         return [line for line in lines if not line.startswith(b"REPLIDICT_LOCK_TOKEN=")]
 
-    locked = [COMMAND, "lock", "job", "--node", d.status().address, "--"]
+    # In a path with a space, the installed script starts Python through `sh`, which changes the environment.
+    locked = [sys.executable, COMMAND, "lock", "job", "--node", d.status().address, "--"]
     for command in (["env"], ["grep", "^Sig[BI]", "/proc/self/status"], ["ls", "/proc/self/fd"]):
         assert output(*locked, *command) == output(*command)
 
@@ -429,6 +433,7 @@ def test_a_terminal(d, tmp_path):
 
     terminal, shell_side = pty.openpty()
     settings = environment({"REPLIDICT_NODE": d.status().address, "PS1": "prompt> ", "HISTFILE": "", "TERM": "dumb"})
+    settings["PATH"] = f"{os.path.dirname(COMMAND)}:{settings['PATH']}"
     bash = ["setsid", "--ctty", "bash", "--norc", "-i"]
     shell = subprocess.Popen(
         bash, stdin=shell_side, stdout=shell_side, stderr=shell_side, env=settings, preexec_fn=restore_default_signals
@@ -443,7 +448,7 @@ def test_a_terminal(d, tmp_path):
             assert select.select([terminal], [], [], 30)[0], f"no {expected} in {seen!r}"
             seen += os.read(terminal, 4096).decode()
 
-    echo = f"{COMMAND} lock job -- sh -c 'echo ready$?; while read line; do echo got-$line; done'"
+    echo = "replidict lock job -- sh -c 'echo ready$?; while read line; do echo got-$line; done'"
     try:
         send("set -o pipefail; echo begun$?\n", "begun0")
 
@@ -459,7 +464,7 @@ def test_a_terminal(d, tmp_path):
             assert not d.locks()
 
         # The caller gets the terminal back afterwards.
-        send(f"sh -c '{COMMAND} lock job -- true; echo done$?; read line; echo back-$line'\n", "done0")
+        send("sh -c 'replidict lock job -- true; echo done$?; read line; echo back-$line'\n", "done0")
         send("three\n", "back-three")
 
         # Ctrl-C ends the calling script, too.
@@ -483,6 +488,7 @@ def test_a_terminal(d, tmp_path):
         shell.wait()
 
 
+@pytest.mark.exhaustive
 @needs_linux("/proc, and the program `flock`")
 def test_commands_never_overlap(tmp_path, start):
     """While nodes and contenders are killed, one command runs at a time, and the tokens increase. The commands also

@@ -44,6 +44,7 @@ def test_help_fits_a_screen() -> None:
         assert name or not any(line.endswith("...") for line in lines[1:]), done.output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [[COMMAND], [sys.executable, "-m", "replidict"]], ids=["installed", "module"])
 def test_it_is_installed(command: list[str]) -> None:
     """The command can be run as `replidict` and as `python -m replidict`, and prints its version."""
@@ -51,7 +52,8 @@ def test_it_is_installed(command: list[str]) -> None:
     assert done.stdout == f"replidict {version('replidict')}\n"
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_completion(shell: str) -> None:
     """The command generates completion scripts for shells, and completes the names of its subcommands."""
@@ -145,6 +147,7 @@ def test_errors_name_flags(raised: str, printed: str | None) -> None:
     assert caught.value.message == (printed or raised)
 
 
+@pytest.mark.slow
 def test_serve_without_the_extra(tmp_path: os.PathLike[str]) -> None:
     """If the extra `serve` is not installed, the command `serve` says how to install it."""
     program = "import sys; sys.modules['uvicorn'] = None; from replidict.cli.main import main; main()"

@@ -11,6 +11,7 @@ import math
 import os
 import pty
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -246,9 +247,8 @@ def test_a_node_that_is_down_is_passed_over(nodes: list[Dict], tmp_path: Path) -
 def shell(node: Dict, line: str) -> subprocess.CompletedProcess[str]:
     """Run `line` in a shell, with the installed command as `replidict`."""
     settings = environment({"REPLIDICT_NODE": str(node.status().address), "PYTHONUNBUFFERED": ""})
-    return subprocess.run(
-        ["sh", "-c", line.replace("replidict", COMMAND)], capture_output=True, text=True, check=False, env=settings
-    )
+    script = line.replace("replidict", shlex.quote(COMMAND))
+    return subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=False, env=settings)
 
 
 def test_text_is_utf8_in_any_locale(nodes: list[Dict]) -> None:

@@ -367,7 +367,7 @@ def test_a_recovered_disk_is_of_another_cluster(disks: list[Path]) -> None:
 # -- crashes ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_crash_leaves_the_old_node_or_the_new_one(
     disks: list[Path], addresses: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

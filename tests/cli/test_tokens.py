@@ -97,7 +97,7 @@ def test_every_command_is_listed():
         assert ("--token-file" in options) == ("--node" in options) == (name in COMMANDS), name
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("name", COMMANDS)
 def test_inside_and_outside_the_prefixes(both, tmp_path, name):
     """With a token, each command works within the token's prefixes, and shows nothing from outside them. Anything else
@@ -179,6 +179,7 @@ def test_which_credentials_are_used(both, tmp_path):
         assert done.exit_code == status and (status != 7 or "may not read" in done.stderr), done.output
 
 
+@pytest.mark.slow
 def test_no_token_is_shown(both, tmp_path, caplog):
     """A token is in no message, log, backup or export, even if it is given in the wrong place."""
     node, _ = both
@@ -211,7 +212,7 @@ def test_no_token_is_shown(both, tmp_path, caplog):
         assert part not in texts[0], "an export has nothing of the token's record"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no process groups")
 def test_running_commands_end_with_their_token(both, tmp_path):
     """Running `watch` and `lock` commands exit when their token is revoked. A token from a file is not passed to the

@@ -22,6 +22,7 @@ def run(*arguments, **environment):
     return CliRunner(env=environment).invoke(main, [str(each) for each in arguments])
 
 
+@pytest.mark.slow
 def test_one_command_undoes_a_wrong_clear(tmp_path):
     """After 30,000 writes and an accidental `clear` of a prefix, `history` shows the revision to go back to, and
     `revert` restores those keys in the running cluster. Later writes to other keys stay."""
@@ -205,6 +206,7 @@ def test_inspect_says_whether_an_archive_can_be_restored(tmp_path, harm):
     assert run("inspect", tmp_path / "archive").exit_code == 5
 
 
+@pytest.mark.slow
 def test_recover_does_not_drop_what_the_archive_has(tmp_path, caplog):
     """`recover` refuses a directory that is behind its archive, and advises a restore, which works. If the operator
     insists, the recovered node logs where the lost writes are."""
@@ -245,6 +247,7 @@ def test_recover_needs_to_read_the_archive_if_writes_may_be_lost(tmp_path):
     assert run("recover", tmp_path / "d", "--yes", "--archive", moved).exit_code == 0
 
 
+@pytest.mark.slow
 def test_the_restore_that_an_empty_node_advises_works(tmp_path, monkeypatch):
     """If an empty node finds data in its archive, the `restore` command in its error works as it is. The password in
     the archive's URL comes from the environment, and is neither shown nor stored."""

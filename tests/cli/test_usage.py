@@ -80,6 +80,7 @@ def test_clients_counts_the_keys_written_and_not_the_upkeep_of_locks(tmp_path):
         assert [each["writes"] for each in json.loads(stdout_of(node, "clients", "--json"))["clients"]] == [103]
 
 
+@pytest.mark.slow
 def test_clients_lists_the_programs_of_all_members(tmp_path, monkeypatch):
     """`clients` lists the programs that are connected to any member, with their credentials and their counts of reads
     and writes. It names a member that is down."""

@@ -25,7 +25,6 @@ from replidict.security import security_for
 from tests.support.clusters import (
     Dict,
     cluster,
-    credentials,
     free_addresses,
     leader_of,
     node_of,
@@ -86,6 +85,7 @@ def assert_prints(running: Tail, *lines: str) -> None:
     assert running.lines == list(lines), running.errors
 
 
+@pytest.mark.slow
 def test_changes_are_printed_as_they_come(nodes: list[Dict]) -> None:
     """`watch` prints a line for each change of a key: of all keys, of one, or of those with a prefix. With `--json`, it
     prints a line for each command. Ctrl-C ends it."""
@@ -139,6 +139,7 @@ def test_what_can_not_be_shown_does_not_end_it(monkeypatch: pytest.MonkeyPatch) 
     assert "Warning: skipped a change of revision 2: the value of key 'k' can't be decoded" in done.stderr
 
 
+@pytest.mark.slow
 def test_it_goes_on_with_another_node(tmp_path: Path) -> None:
     """When its node is gone, `watch` continues with another one, and no change is missing or repeated."""
     with cluster(tmp_path, timeout=60) as nodes:
@@ -157,8 +158,7 @@ def test_it_goes_on_with_another_node(tmp_path: Path) -> None:
 
 
 def connected(node: str) -> Client:
-    secured = credentials()
-    return Client(node, security=security_for(node, secured.get("tls"), secured.get("secret"), False))
+    return Client(node, security=security_for(node, None, None, False))
 
 
 def first_changes(node: Dict, count: int, after: int = 0) -> list[Seen]:

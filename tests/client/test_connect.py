@@ -30,7 +30,6 @@ from tests.support.clusters import (
     QUICK,
     client_of,
     cluster,
-    credentials,
     free_addresses,
     leader_of,
     node_of,
@@ -143,7 +142,7 @@ def test_failover_to_members_that_it_has_learned(tmp_path):
     and its watch keep working, and it can write a backup to a local file."""
     with cluster(tmp_path, options=QUICK, timeout=LONG) as (first, second, _):
         addresses = [*free_addresses(1), first.status().address.replace("127.0.0.1", "localhost")]
-        with connect(addresses, **credentials()) as d, d.watch() as watch, d.lock("job", ttl=LONG) as held:
+        with connect(addresses) as d, d.watch() as watch, d.lock("job", ttl=LONG) as held:
             d["a"] = 1
             first.close()
             assert d.set("a", 2, fence=held) == 2
@@ -155,6 +154,7 @@ def test_failover_to_members_that_it_has_learned(tmp_path):
                 d.backup(tmp_path / "backup")
 
 
+@pytest.mark.slow
 def test_a_process_with_a_token_returns_to_its_address(tmp_path, monkeypatch):
     """A client with a token leaves its node while that node hangs, and returns when the node recovers. It keeps its
     lock throughout."""
@@ -196,7 +196,7 @@ def test_closing_after_a_lost_connection_leaves_no_session(tmp_path, monkeypatch
 
 def test_a_process_reports_the_failure_tolerance(tmp_path):
     """A client's `status().failure_tolerance` is that of its node, and 0 when it has no node."""
-    with cluster(tmp_path) as nodes, connect([nodes[0].status().address], **credentials()) as d:
+    with cluster(tmp_path) as nodes, connect([nodes[0].status().address]) as d:
         wait_until(lambda: d.status().failure_tolerance == 1, "one voter can be lost")
         for node in nodes:
             node.close()
@@ -207,7 +207,7 @@ def test_a_process_removes_its_own_node(tmp_path):
     """A client can call `remove_peer` for the node that it is connected to, and then continues with another member."""
     with cluster(tmp_path, options=QUICK, timeout=LONG) as nodes:
         address = next(node for node in nodes if node is not leader_of(nodes)).status().address
-        with connect(address, **credentials()) as d:
+        with connect(address) as d:
             d["a"] = 1
             d.remove_peer(address)
             assert address not in [member.address for member in d.members()]
@@ -298,6 +298,7 @@ def test_a_session_that_is_opened_twice(tmp_path, monkeypatch):
         assert len(copy_of(d).machine.sessions) == 1
 
 
+@pytest.mark.slow
 def test_a_killed_attached_process_leaves_no_session(tmp_path):
     with open_attachable(tmp_path / "n") as node, worker(tmp_path / "n") as other:
         other.do(increment_and_check, "n", 1)
@@ -340,7 +341,7 @@ def test_a_majority_is_not_needed_to_read(tmp_path):
         first["a"] = 1
         for other in others:
             other.close()
-        with connect(first.status().address, **credentials()) as d:
+        with connect(first.status().address) as d:
             assert d["a"] == 1
             with pytest.raises(replidict.ReadTimeout):
                 d.get("a", linearizable=True, timeout=0.2)
@@ -354,6 +355,7 @@ def test_processes_are_counted_apart_from_other_clients(tmp_path, monkeypatch):
         assert client.request(GetStatusRequest).status.address == address
 
 
+@pytest.mark.slow
 def test_a_stopped_process_costs_bounded_memory(tmp_path, monkeypatch):
     """If a client stops reading, writes continue, the node queues only a bounded amount for it, and finally disconnects
     it. The client catches up when it runs again."""
@@ -387,6 +389,7 @@ def test_sending_the_state_does_not_hold_up_the_node(tmp_path, monkeypatch, sent
     assert order.count("R") == 21 and "RR" not in order
 
 
+@pytest.mark.slow
 @ONLY_POSIX
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_has_its_own_connection(tmp_path):
@@ -404,6 +407,7 @@ def test_a_forked_child_has_its_own_connection(tmp_path):
         d.set("done", True, fence=held)
 
 
+@pytest.mark.slow
 @ONLY_POSIX
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_waits_while_its_copy_is_arriving(tmp_path, monkeypatch):

@@ -32,7 +32,7 @@ from replidict.messages.effects import BatchOutcome, decode_effects
 from replidict.messages.queries import Count, Find, Pairs
 from replidict.node.serving import chunks
 from tests.support.aio import in_a_loop, until
-from tests.support.clusters import QUICK, alone, credentials, free_addresses, set_timeout, standing_still, wait_until
+from tests.support.clusters import QUICK, alone, free_addresses, set_timeout, standing_still, wait_until
 from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of, runner_of
 from tests.support.storage import delete_directory
@@ -47,7 +47,7 @@ def address():
 
 @pytest.fixture
 def node(tmp_path, address):
-    with ReplicatedDict(tmp_path / "node", address=address, options=QUICK, timeout=60, **credentials()) as node:
+    with ReplicatedDict(tmp_path / "node", address=address, options=QUICK, timeout=60) as node:
         node.update({"flags/a": 1, "users/1": "alice"})
         yield node
 
@@ -55,9 +55,7 @@ def node(tmp_path, address):
 @pytest.fixture
 def connect(node, address):
     with ExitStack() as opened:
-        yield lambda copy, timeout=60: opened.enter_context(
-            ReplicatedDict.connect(address, copy=copy, timeout=timeout, **credentials())
-        )
+        yield lambda copy, timeout=60: opened.enter_context(ReplicatedDict.connect(address, copy=copy, timeout=timeout))
 
 
 def messages_of(d, monkeypatch):
@@ -162,6 +160,7 @@ def test_a_read_through_the_node_brings_the_earlier_changes_of_copied_keys(node,
         assert d["users/1"] == d["flags/a"] == number
 
 
+@pytest.mark.slow
 def test_a_copied_key_follows_its_deadline_and_its_lease(node, connect):
     """A client's local copy shows changes to a key's ttl and renewals of its lease, and drops the key when the lease
     ends."""
@@ -191,13 +190,14 @@ def test_a_large_dict_is_searched_and_sent_in_pieces(node, connect, monkeypatch)
         assert view(d).scan(after="4", reverse=True) == view(node).scan(after="4", reverse=True)
 
 
+@pytest.mark.slow
 def test_nothing_piles_up_for_a_process_that_stops_reading(tmp_path, address):
     """If a client stops reading during a large scan and many writes, the node queues less than 4 MB for it. The client
     then catches up, and its watch reports the lost history."""
     options = Options(history_entries=20)
     with (
-        ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60, **credentials()) as node,
-        ReplicatedDict.connect(address, copy="flags/", timeout=60, **credentials()) as d,
+        ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60) as node,
+        ReplicatedDict.connect(address, copy="flags/", timeout=60) as d,
         d.watch(prefix="users/") as watch,
     ):
         node.update({f"large/{number}": bytes(100_000) for number in range(300)})
@@ -227,7 +227,7 @@ def test_everything_carries_on_when_the_node_restarts(tmp_path, node, connect, a
         d.barrier()
         node["other"] = 1
         node.close()
-        with ReplicatedDict(tmp_path / "node", address=address, options=QUICK, timeout=60, **credentials()) as node:
+        with ReplicatedDict(tmp_path / "node", address=address, options=QUICK, timeout=60) as node:
             node.update({"users/2": "bob", "flags/b": 2})
             del node["flags/a"]
             node.stream("log/").append("back")
@@ -238,6 +238,7 @@ def test_everything_carries_on_when_the_node_restarts(tmp_path, node, connect, a
             d.close()
 
 
+@pytest.mark.slow
 def test_a_closed_watch_is_forgotten_by_the_node(node, connect):
     d = connect(False)
     with closing(d.watch("users/1")), d.register("worker", 1):
@@ -414,6 +415,7 @@ def test_a_query_that_fails_on_the_node_fails_alone(connect, monkeypatch, query)
     assert not isinstance(raised.value, ReadTimeout) and d["users/1"] == "alice"
 
 
+@pytest.mark.slow
 @ONLY_POSIX
 def test_a_node_that_has_lost_its_files_still_answers_plain_reads(tmp_path):
     """If a node's directory is removed, an attached process without a local copy can still do plain reads. Writes and
@@ -438,7 +440,7 @@ async def test_a_new_watch_needs_no_changes_since_the_last_ping(tmp_path, monkey
     monkeypatch.setattr("replidict.api.watch.ANSWER_TIME", 60)
     with (
         alone(tmp_path / "d", kind, options=Options(history_entries=5), timeout=60) as d,
-        ReplicatedDict.connect(d.status().address, timeout=60, **credentials()) as other,
+        ReplicatedDict.connect(d.status().address, timeout=60) as other,
     ):
         for number in range(3):
             # Make more changes than the history holds, to keys that `d` doesn't copy and so doesn't hear of.
@@ -460,7 +462,7 @@ def test_a_watch_resumes_as_far_back_as_the_history_of_the_node(node, address):
         node["users/1"] = number
     small_history = Options(history_entries=5, history_bytes=1000)
     with (
-        ReplicatedDict.connect(address, copy=False, options=small_history, timeout=60, **credentials()) as d,
+        ReplicatedDict.connect(address, copy=False, options=small_history, timeout=60) as d,
         d.watch("users/1", after=after) as watch,
     ):
         assert [watch.next(60).events[0].value for _ in range(20)] == [*range(20)]
@@ -477,6 +479,7 @@ def test_a_watch_does_not_keep_the_values_that_it_has_returned(node, connect):
         assert sum(len(history.batch(number)) for number in range(history.end)) == 1
 
 
+@pytest.mark.slow
 @ONLY_POSIX
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize("kind", ["attached-part", "connected-part"])
@@ -530,8 +533,8 @@ async def test_a_watch_that_is_awaited_later_does_not_need_the_changes_since_the
     it is first awaited. It reports the next change."""
     options = Options(history_entries=5)
     with (
-        ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60, **credentials()) as node,
-        ReplicatedDict.connect(address, copy=copy, timeout=60, **credentials()) as d,
+        ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60) as node,
+        ReplicatedDict.connect(address, copy=copy, timeout=60) as d,
     ):
         with standing_still(d):
             node.update(dict.fromkeys(range(10)))
@@ -547,8 +550,8 @@ async def test_a_new_watch_does_not_skip_a_change_to_a_value_that_was_then_read_
     change that the client has missed. If that change is no longer in the history, it raises `HistoryLost`."""
     options = Options(history_entries=5)
     with (
-        ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60, **credentials()) as node,
-        ReplicatedDict.connect(address, copy="flags/", timeout=60, **credentials()) as d,
+        ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60) as node,
+        ReplicatedDict.connect(address, copy="flags/", timeout=60) as d,
     ):
         # While the client is paused, "flags/a" is written, and ten more changes push that write out of the history.
         with standing_still(d):
@@ -592,8 +595,8 @@ def test_a_watch_resumes_after_a_revision_that_the_process_has_not_heard_of_yet(
     history no longer reaches back to the last revision that the client knows."""
     options = Options(history_entries=5)
     with (
-        ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60, **credentials()) as node,
-        ReplicatedDict.connect(address, copy=False, timeout=60, **credentials()) as d,
+        ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60) as node,
+        ReplicatedDict.connect(address, copy=False, timeout=60) as d,
     ):
         node.update(dict.fromkeys(range(10)))
         # Start the watch just before the write of "flag".

@@ -158,6 +158,7 @@ def test_only_what_is_given_changes(node, connect):
         node.update_token("shpo", ttl=1)
 
 
+@pytest.mark.slow
 def test_a_program_on_an_old_secret_says_so(node, open_node, caplog):
     """A client sets `status().old_secret` and logs a warning if its secret is no longer the node's first one, whether
     the node still accepts that secret or not."""
@@ -201,6 +202,7 @@ def test_a_transaction_does_not_search_other_locks(node):
         assert not copy_of(node).lock_names
 
 
+@pytest.mark.slow
 def test_renewals_do_not_wait_for_a_download(node, d, monkeypatch):
     """A client's lock is still renewed while the first download after a reconnect is stalled for longer than the lock's
     ttl."""

@@ -89,6 +89,7 @@ def exercise(client: Client, node: Dict, name: str) -> None:
     assert node[name] == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_what_clients_ask_is_done(tmp_path: Path, mode: Mode, certificates: Certificates) -> None:
     """In every security mode and on every node, a client's reads and writes do the same as those of the dict."""
@@ -191,6 +192,7 @@ def has_full_send_queue(node: Dict) -> bool:
     return any(client.connection.full for client in list(wire_of(node).clients._clients.values()))
 
 
+@pytest.mark.slow
 def test_a_client_that_is_slow(node: Dict, client: Client) -> None:
     """A slow client gets its whole backup, and the node never has more of it in memory than the queue holds."""
     node.update({number: bytes(100_000) for number in range(300)})
@@ -202,6 +204,7 @@ def test_a_client_that_is_slow(node: Dict, client: Client) -> None:
     wait_until(lambda: not backup_files(node), "the file is removed")
 
 
+@pytest.mark.slow
 def test_a_client_that_goes_half_way(node: Dict, client: Client) -> None:
     """If a client disconnects or stops reading during a backup, the node deletes the backup. A closed client
     raises `ClosedError`."""
@@ -226,6 +229,7 @@ def test_a_client_that_goes_before_the_first_piece(node: Dict, client: Client, m
     wait_until(lambda: not backup_files(node), "the file is removed")
 
 
+@pytest.mark.slow
 def test_a_node_that_closes_half_way(
     node: Dict, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -331,6 +335,7 @@ def test_without_a_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
         assert all(isinstance(each.exception(), ReplidictError) for each in writes)
 
 
+@pytest.mark.slow
 def test_clients_that_never_read_hold_up_nobody(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """While more clients than a pool has threads don't read their answers, others are still served."""
     # Keep the node from disconnecting the stalled clients, or refusing them for lack of memory.

@@ -18,6 +18,7 @@ def node(tmp_path):
         yield node
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="there is no fork")
 def test_a_forked_child_reads_the_token_again(node, tmp_path):
     """If `token=` is a function that reads a file, a forked child calls it again, and gets the rights of the new token,

@@ -28,7 +28,7 @@ with ReplicatedDict("d", archive="archive", timeout=120) as d:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("release", old_release.PEERS)
 def test_both_releases_read_and_continue_one_archive(tmp_path, release):
     """An earlier release can read, restore and continue the archive and the history that this release wrote, and this

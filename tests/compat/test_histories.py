@@ -13,7 +13,7 @@ from tests.compat import old_release
 from tests.support.clusters import wait_until
 from tests.support.processes import Process, equal_copies, own_addresses, start_all
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 
 @pytest.fixture

@@ -30,8 +30,6 @@ from tests.support.clusters import cluster, free_addresses, wait_until
 from tests.support.command import run
 from tests.support.tar_files import extract
 
-pytestmark = pytest.mark.mostly_slow
-
 DATA = Path(__file__).parent / "data"
 
 

@@ -96,7 +96,7 @@ def test_nothing_is_gone(release: str) -> None:
     assert breaks(release, present()) == []
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_deliberate_breaks_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The compatibility check reports each of several deliberate breaking changes, and nothing else."""
 
@@ -181,7 +181,7 @@ assert [name for name, each in pickled.items() if pickle.loads(each) is not geta
 """
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(
     ("release", "first"), [("0.8.0", "Reverted"), *((each, "Codec") for each in old_release.PEERS)]
 )

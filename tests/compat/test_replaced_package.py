@@ -52,7 +52,7 @@ def go_on_after_replacing(before, after, tmp_path):
     return printed.strip()
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("release", old_release.PEERS[::-1])
 def test_a_program_goes_on_after_an_upgrade(release, tmp_path):
     """If this release is installed while a program of an earlier one runs, the program keeps working, and its next node
@@ -60,7 +60,7 @@ def test_a_program_goes_on_after_an_upgrade(release, tmp_path):
     assert go_on_after_replacing(release, __version__, tmp_path) == f"value {__version__}"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
 def test_a_program_that_is_too_old_for_the_new_node_is_told_so(release, tmp_path):
     """If this release is installed while a program that is too old for it runs, the program's next write fails with an
@@ -68,7 +68,7 @@ def test_a_program_that_is_too_old_for_the_new_node_is_told_so(release, tmp_path
     assert "upgrade it" in go_on_after_replacing(release, __version__, tmp_path)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("release", ["0.8.0", "0.7.0"])
 def test_a_program_goes_on_after_a_rollback(release, tmp_path):
     """If an earlier release is installed while a program of this one runs, the program keeps working, and its next node

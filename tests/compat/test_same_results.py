@@ -84,7 +84,7 @@ def replayed_by(tree, logs):
     return lines
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("release", PEERS)
 def test_random_batches_with_and_without_tokens(release):
     """Replaying random logs gives the same results, work counts and digests as with an earlier release. The logs

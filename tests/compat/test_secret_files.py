@@ -26,6 +26,7 @@ with open_dict(path=path, address=old, peers=[new], secret_file=file):
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("encoding", "reverse"), [("utf-8-sig", False), ("utf-16", True)])
 def test_a_cluster_with_such_a_file_can_be_upgraded(tmp_path, encoding, reverse):
     """With a secret file that has a byte order mark, members and programs of release 0.6.0 and of this one accept each

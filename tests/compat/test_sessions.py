@@ -43,7 +43,7 @@ for downtime in (601, 1100, 7201):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_sessions_stay_valid_and_end_in_time(tmp_path):
     """Django sessions that release 0.5.0 stored stay valid after the upgrade, and expire on time. Only the wall clock
     advances here, as during an outage of all machines."""

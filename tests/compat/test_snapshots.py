@@ -12,6 +12,7 @@ from tests.support.processes import Process, equal_copies, leader, own_addresses
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("old", ["leader", "follower"])
 @pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
 def test_a_follower_installs_a_snapshot_of_another_release(tmp_path: Path, release: str, old: str) -> None:

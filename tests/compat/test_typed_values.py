@@ -16,7 +16,7 @@ def stored_by(release):
     return set(printed.splitlines())
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_what_was_stored_correctly_is_stored_as_the_same_bytes():
     """Typed values that release 0.4.0 stored correctly are stored as the same bytes by this release, and are read back
     unchanged without a warning."""

@@ -140,6 +140,7 @@ def refusal_of_new_write(node: Process) -> str:
     return answer.message
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("leader_first", [True, False], ids=["leader first", "leader last"])
 def test_a_cluster_is_upgraded_node_by_node_under_load(make: Nodes, leader_first: bool) -> None:
     """While old and new nodes run side by side, no acknowledged write is lost, all copies are equal, and writes stop
@@ -213,6 +214,7 @@ def old_program(*arguments: object, release: str = LOWER) -> Iterator[Callable[[
     assert process.returncode == 0
 
 
+@pytest.mark.exhaustive
 def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Connected and attached programs of either release work with nodes of either. The level rises only after the last
     old program has gone, and everything says what it waits for. From then on, old programs are told to upgrade."""
@@ -275,6 +277,7 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
     assert f"level {LEVEL}" in command(tree, nodes[0], "status").stdout, "the old command needs no log"
 
 
+@pytest.mark.exhaustive
 def test_an_unfinished_upgrade_cuts_off_no_program(make: Nodes) -> None:
     """Nodes of 0.5.0 stay at feature level 4 while a program of 0.4.0 is attached, even under a leader of this release.
     A program with `copy=False` is told what it waits for, and connects once the level has risen."""
@@ -314,6 +317,7 @@ def test_an_unfinished_upgrade_cuts_off_no_program(make: Nodes) -> None:
             assert d["k"] == 3 and not copy_of(d).machine.items
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
 def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes, release: str) -> None:
     """An old node and a new node create a cluster together, and the old one leads. The new node's `max_feature_level`
@@ -326,6 +330,7 @@ def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes, re
     wait_until_raised(old, new, level=EARLIER_LEVELS[release])
 
 
+@pytest.mark.exhaustive
 def test_a_limit_of_5_holds_under_a_leader_of_0_6(make: Nodes) -> None:
     """A member of this release with `max_feature_level=5` holds the level down under a leader of 0.6.0, so it can still
     be rolled back to 0.5.0."""
@@ -344,6 +349,7 @@ def test_a_limit_of_5_holds_under_a_leader_of_0_6(make: Nodes) -> None:
     assert equal_copies([old, new]) == {"k": 1}
 
 
+@pytest.mark.exhaustive
 def test_a_limit_of_a_member_of_0_6_holds_under_this_release(make: Nodes) -> None:
     """A member of 0.6.0 with `max_feature_level=5` holds the level down under a leader of this release. Without that
     limit, the cluster rises to level 6, and new programs can use quotas through the old node."""
@@ -365,6 +371,7 @@ def test_a_limit_of_a_member_of_0_6_holds_under_this_release(make: Nodes) -> Non
         assert sum(row.keys for row in d.usage()) == 1
 
 
+@pytest.mark.exhaustive
 def test_an_upgraded_cluster_adopts_discover_under_load(make: Nodes) -> None:
     """One node gets `discover=` with its upgrade, and the others in a second restart. Then the cluster replaces its
     killed leader with a standby, and survives another kill. Nobody runs a command, and no write is lost."""
@@ -442,6 +449,7 @@ def writers(tree: Path, name: str, addresses: list[str], counts: dict[str, int])
             counts[key] = int(program.communicate(timeout=120)[0])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
 def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, release: str) -> None:
     """With `max_feature_level`, a fully upgraded cluster can be rolled back and upgraded again. Connected programs of
@@ -485,6 +493,7 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, re
     assert equal_copies(nodes) == counts | {f"{name}/{n}": n for name in counts for n in range(1, counts[name] + 1)}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["created", "restored", "restored from its history", "recovered"])
 @pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
 def test_a_new_cluster_keeps_the_way_back_open(make: Nodes, release: str, tmp_path: Path, how: str) -> None:
@@ -514,6 +523,7 @@ def file_hashes(path: Path) -> dict[str, str]:
     return {name: hashlib.sha256((path / name).read_bytes()).hexdigest() for name in names if (path / name).exists()}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("release", "kill"),
     [*((release, True) for release, level in EARLIER_LEVELS.items() if level < LEVEL), (old_release.LOWER, False)],
@@ -555,6 +565,7 @@ def command(tree: Path, node: Process, *arguments: str) -> subprocess.CompletedP
     )  # fmt: skip
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
 def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes, release: str) -> None:
     """The `replidict` command of either release can read from nodes of either release, and write to them. Neither node
@@ -575,6 +586,7 @@ def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes, releas
     assert (old.returncode, new.returncode) == (76, 76), "no fence is ignored"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("release", ["0.1.0", "0.4.0"])
 def test_an_older_release_must_be_upgraded(make: Nodes, release: str) -> None:
     """A node from before 0.5.0 can't join, its command can't read the status, and both are told why."""
@@ -589,6 +601,7 @@ def test_an_older_release_must_be_upgraded(make: Nodes, release: str) -> None:
     assert re.search(refusal, command(old.tree, node, "status").stderr)
 
 
+@pytest.mark.exhaustive
 def test_an_old_release_can_not_join_a_raised_cluster(make: Nodes) -> None:
     """A node of an old release can't join after the feature level was raised, and the error says what to do. Once
     upgraded, it can join with the same directory."""
@@ -606,6 +619,7 @@ def test_an_old_release_can_not_join_a_raised_cluster(make: Nodes) -> None:
     assert equal_copies([*nodes, newcomer]) == {"k": 1}
 
 
+@pytest.mark.exhaustive
 def test_old_and_new_nodes_join_a_cluster_that_is_not_raised(make: Nodes) -> None:
     """A new node can join through an old member, and an old node through a new member. The feature level is not raised
     before all nodes are upgraded."""
@@ -634,6 +648,7 @@ def releases(node: Process) -> dict[str, str]:
     return {address: release for address, _, release in node.do("members")}
 
 
+@pytest.mark.exhaustive
 def test_founders_of_both_releases(make: Nodes) -> None:
     """A node of the previous release and one of this release can create a cluster together. A third node whose `peers=`
     lists the old one is told to join instead."""
@@ -645,6 +660,7 @@ def test_founders_of_both_releases(make: Nodes) -> None:
     wait_until(lambda: f"join={old}" in (stranger.status()["waiting_for"] or ""), "it has found the cluster")
 
 
+@pytest.mark.exhaustive
 def test_old_commands_and_programs_in_an_outage(make: Nodes) -> None:
     """During an outage, commands and programs of release 0.7.0 get no `waiting_for` text, because they would conclude
     from it that the node is not a member yet."""

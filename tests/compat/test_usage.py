@@ -26,6 +26,7 @@ with ReplicatedDict(path, address=old, peers=[new]), ReplicatedDict.connect(new,
 """
 
 
+@pytest.mark.exhaustive
 def test_the_previous_release_is_named(tmp_path):
     """`clients` lists a program of an earlier release, and reports that release's member as missing. Calls that the old
     member can't answer say to upgrade it, and leave the connection usable."""

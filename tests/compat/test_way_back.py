@@ -89,7 +89,7 @@ def test_short_scripts_reach_the_level_of_their_limit(path, monkeypatch):
     assert level_of(path) == 6
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @SHARES
 def test_the_wait_begins_again_after_an_earlier_release_has_run(path, monkeypatch):
     """If an earlier release has opened the directory in between, the wait before the feature level rises starts again,

@@ -105,6 +105,7 @@ def shut_down(scheduler):
     scheduler.shutdown()
 
 
+@pytest.mark.exhaustive
 def test_the_tests_of_apscheduler(tmp_path: Path) -> None:
     """APScheduler's tests of job stores pass, with pickle and without it, except that bound methods need pickle."""
     cases = results_of("apscheduler", tmp_path)

@@ -1,7 +1,7 @@
 """A real site whose cache overflows.
 
 A node's memory levels off once its history and its log cache are full, which takes about 80 MiB of writes. To check
-that too, set `REPLIDICT_CACHE_MIB` to 16 or more. `-s` shows the figures.
+that too, pass `--effort=16` or more. `-s` shows the figures.
 """
 
 from __future__ import annotations
@@ -21,10 +21,11 @@ import pytest
 from replidict import ReplicatedDict
 from tests.support.clusters import free_addresses
 from tests.support.serving import ROOT, Serve, environment, killed_at_exit, leader_of
+from tests.support.tiers import EFFORT
 
 pytestmark = pytest.mark.slow
 
-QUOTA = int(os.environ.get("REPLIDICT_CACHE_MIB", "1")) * 2**20
+QUOTA = EFFORT * 2**20
 PAGE = 2**15
 USERS = 4
 VISITS = QUOTA // PAGE // USERS
@@ -51,6 +52,7 @@ def gunicorn(nodes):
         server.wait(60)
 
 
+@pytest.mark.exhaustive
 def test_a_site_caches_ten_times_its_quota_while_the_leader_is_killed(tmp_path):
     """A site caches ten times its quota while the leader is killed. No request fails, nobody is logged out, and no job
     is refused, although the dict holds only twice the quota."""

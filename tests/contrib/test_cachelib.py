@@ -21,6 +21,7 @@ pytestmark = pytest.mark.slow
 Dict = ReplicatedDict[str, Any]
 
 
+@pytest.mark.exhaustive
 def test_the_tests_of_cachelib(tmp_path: Path) -> None:
     """cachelib's tests of caches pass, with pickle and without it."""
     cases = results_of("cachelib", tmp_path, below="tests")

@@ -20,7 +20,7 @@ from tests.support.clusters import free_addresses, wait_until
 from tests.support.processes import ROOT
 from tests.support.share import left_nothing_behind
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs SIGSTOP and fork")]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.skipif(sys.platform == "win32", reason="needs SIGSTOP and fork")]
 
 TTL = 10.0
 """The default."""

@@ -38,6 +38,7 @@ def cache(tmp_path: Path) -> ReplidictCache:
     return ReplidictCache(tmp_path / "cache", {"OPTIONS": QUICK})
 
 
+@pytest.mark.exhaustive
 def test_the_tests_of_django(tmp_path: Path) -> None:
     """Django's tests of cache backends pass: with pickle all of them, and without it all that don't need it."""
     folder = folder_with_tests_of("django") / "tests"

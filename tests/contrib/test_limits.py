@@ -39,6 +39,7 @@ LONG_TIMEOUT = 60.0
 STRATEGIES = ["FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindowCounterRateLimiter"]
 
 
+@pytest.mark.exhaustive
 def test_the_tests_of_limits(tmp_path: Path) -> None:
     """The library's tests pass, with the ordinary storage and with the one for coroutines."""
     cases = results_of("limits", tmp_path, "--numprocesses=2")

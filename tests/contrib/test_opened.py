@@ -156,6 +156,7 @@ CLEARING: dict[str, tuple[str, Callable[[ReplicatedDict[str, Any]], object]]] = 
 }
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("adapter", CLEARING)
 def test_clear_removes_what_others_have_just_stored(replidict_cluster: Cluster, adapter: str) -> None:
     """Clearing an adapter on a node that lags behind also removes the entries that this node doesn't have yet."""

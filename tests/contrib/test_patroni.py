@@ -459,7 +459,7 @@ def patroni_yml(tmp_path):
     return write
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_validate_config_checks_the_section_and_the_rest(patroni_yml, tmp_path):
     """`--validate-config` accepts a valid file without starting a node. It reports errors both in the `replidict`
     section and elsewhere, and doesn't show the secret."""
@@ -473,13 +473,14 @@ def test_validate_config_checks_the_section_and_the_rest(patroni_yml, tmp_path):
     assert SECRET not in output
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_patroni_refuses_two_stores(patroni_yml):
     status, output = launch("replidict-patroni", patroni_yml(MEMBER, etcd3={"host": "127.0.0.1:1"}))
     assert status == 1 and "Traceback" not in output
     assert output.endswith("Error: replidict: the section `etcd3` configures another store: remove one of the two\n")
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("flags", [[], ["--validate-config"]])
 def test_a_directory_that_patroni_may_delete_is_refused(patroni_yml, tmp_path, flags):
@@ -513,7 +514,7 @@ def test_closing_the_dict_at_exit_logs_no_warning(start, tmp_path, monkeypatch, 
     assert not [record for record in caplog.records if record.name == "replidict.contrib.patroni"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_patronictl_needs_only_environment_variables(cluster, client, tmp_path):
     """`replidict-patronictl` works without a configuration file, given only environment variables. With a wrong secret,
     it fails without a traceback."""
@@ -526,6 +527,7 @@ def test_patronictl_needs_only_environment_variables(cluster, client, tmp_path):
     assert status == 1 and "secret" in output and "Traceback" not in output
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["replidict-patroni", "replidict-patronictl"])
 def test_the_launchers_say_what_to_install(command):

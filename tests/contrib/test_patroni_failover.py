@@ -15,6 +15,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.exhaustive
 def test_a_lost_primary_is_replaced_and_a_primary_without_a_majority_demotes_itself():
     """With three real Patroni machines, a killed primary is replaced, and no row is lost. When a second machine is
     killed, the new primary has no majority, and becomes read-only."""

@@ -34,7 +34,10 @@ from tests.support.command import stdout_of
 from tests.support.internals import copy_of
 from tests.support.wire import SECRET
 
-pytestmark = [pytest.mark.mostly_slow, pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")]
+pytestmark = [
+    pytest.mark.further_cases_exhaustive,
+    pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning"),
+]
 
 STRATEGIES = ["FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindowCounterRateLimiter"]
 ONCE = RateLimitItemPerYear(1)

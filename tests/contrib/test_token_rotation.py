@@ -94,6 +94,7 @@ class Site:
         self._visiting.result()
 
 
+@pytest.mark.exhaustive
 def test_a_token_is_widened_and_replaced_without_a_failed_request(tmp_path):
     """While a site serves requests, its token gets more rights, and is then replaced by a new file and a reload. No
     request fails, and new workers still start after the master's token was revoked."""

@@ -150,7 +150,7 @@ ADAPTERS = {
 }
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("name", ADAPTERS)
 def test_an_adapter_needs_only_the_prefixes_that_its_page_lists(node, name, caplog, tmp_path):
     """Each adapter works with a token that has only the prefixes listed in the guide, even with keys of any length. The

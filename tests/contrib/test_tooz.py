@@ -54,6 +54,7 @@ def here(start: Start) -> CoordinationDriver:
     return start(b"here")
 
 
+@pytest.mark.exhaustive
 def test_the_tests_of_tooz(tmp_path: Path) -> None:
     """The library's tests for drivers pass, except those that don't apply to this one."""
     tests = ["--pyargs", "tooz.tests.test_coordination"]

@@ -83,6 +83,7 @@ def test_without_names_it_prints_the_latency_of_writes(tmp_path: Path) -> None:
     assert list(files.iterdir()) == []
 
 
+@pytest.mark.exhaustive
 def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
     """A run that is interrupted ends its nodes, removes their files, and prints no traceback."""
     command = [sys.executable, "-m", "benchmarks", "--directory", str(tmp_path)]
@@ -100,6 +101,7 @@ def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.exhaustive
 @needs_linux("these benchmarks measure processes in /proc")
 @pytest.mark.parametrize("name", ["overload", "celery_tasks --systems replidict-single"])
 def test_a_benchmark_with_its_own_command_cleans_up_after_a_signal(name: str, tmp_path: Path) -> None:
@@ -119,6 +121,7 @@ def test_a_benchmark_with_its_own_command_cleans_up_after_a_signal(name: str, tm
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.exhaustive
 @needs_linux("it uses nohup")
 def test_a_run_under_nohup_survives_a_logout(tmp_path: Path) -> None:
     command = ["nohup", sys.executable, "-m", "benchmarks", "--quick", "--directory", str(tmp_path)]
@@ -183,6 +186,7 @@ def test_the_names_of_earlier_releases_still_work() -> None:
     assert (found.names, found.without) == (["busy"], ["hashicorp/raft", "PySyncObj", "etcd"])
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("name", ["celery_tasks", "disk_wear", "overload"])
 def test_help_measures_nothing(name: str) -> None:
     command = [sys.executable, "-m", f"benchmarks.{name}", "--help"]
@@ -190,6 +194,7 @@ def test_help_measures_nothing(name: str) -> None:
     assert done.stdout.startswith("usage: ")
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(
     ("line", "message"),
     [
@@ -252,6 +257,7 @@ def test_every_table_fits_120_columns() -> None:
         assert all(name in text for row in result.rows for name in row.figures), text
 
 
+@pytest.mark.exhaustive
 @needs_linux("the long benchmarks measure processes in /proc")
 def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> None:
     """A run writes the JSON, tables and Markdown that docs/reference/benchmarks.md is made from, and leaves no files
@@ -300,6 +306,7 @@ def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> N
     assert "writes: " in done.stdout
 
 
+@pytest.mark.exhaustive
 @needs_linux("the long benchmarks measure processes in /proc")
 def test_costs_are_counted(tmp_path: Path) -> None:
     """`costs` reports instructions, memory and imports."""
@@ -350,6 +357,7 @@ def test_the_client_of_etcd_uses_no_proxy(tmp_path: Path, monkeypatch: pytest.Mo
             assert members.at("leader").call("writes", threads=1, seconds=0.1)["errors"] == 0
 
 
+@pytest.mark.exhaustive
 @needs_linux("the long benchmarks measure processes in /proc")
 @pytest.mark.parametrize("way", overload.WAYS)
 def test_the_overload_benchmark_floods_a_node(way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -463,6 +471,7 @@ def test_medians_and_ratios() -> None:
     assert "0.500x" in plain(result)
 
 
+@pytest.mark.exhaustive
 def test_a_run_replaces_only_its_own_results(tmp_path: Path) -> None:
     """Running one benchmark keeps the saved figures of the others."""
     file = tmp_path / "results.json"

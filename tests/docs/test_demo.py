@@ -82,6 +82,7 @@ def output_of(name: str, temporary: Path, *arguments: str, by_path: bool = True,
     return output
 
 
+@pytest.mark.exhaustive
 def test_demo(tmp_path: Path) -> None:
     """After its leader was killed, the cluster has every entry on every node. The demo leaves nothing behind."""
     output = output_of("demo", tmp_path, by_path=False)
@@ -102,6 +103,7 @@ def test_demo(tmp_path: Path) -> None:
     assert_nothing_is_left(tmp_path)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)
 def test_demo_that_is_stopped_leaves_nothing_running(number: signal.Signals, tmp_path: Path) -> None:
     """A demo that is stopped ends its nodes and says so. If it is killed, its nodes end by themselves."""
@@ -121,6 +123,7 @@ def test_demo_that_is_stopped_leaves_nothing_running(number: signal.Signals, tmp
         assert_nothing_is_left(tmp_path)
 
 
+@pytest.mark.exhaustive
 def test_demo_whose_node_dies_fails(tmp_path: Path) -> None:
     """If a node dies unexpectedly, the demo fails, and nothing is left running."""
     with example("demo", tmp_path, by_path=True) as process:
@@ -138,6 +141,7 @@ def test_demo_whose_node_dies_fails(tmp_path: Path) -> None:
     assert_nothing_is_left(tmp_path)
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("name", DONE)
 def test_example(name: str, tmp_path: Path) -> None:
     """The example ends with the expected line, apart from log lines about a lost peer, and leaves nothing behind."""
@@ -170,6 +174,7 @@ def test_settings_whose_deletion_was_missed(tmp_path: Path) -> None:
             wait_until(lambda: applied == DEFAULTS, "all have their defaults")
 
 
+@pytest.mark.exhaustive
 def test_web_hosts(tmp_path: Path) -> None:
     """The workers on three hosts share a counter and settings, and the job survives the worker that runs it."""
     output = output_of("web_hosts", tmp_path, "2")

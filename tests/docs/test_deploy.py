@@ -22,7 +22,7 @@ from replidict.http.server import GRACE_SECONDS, HAND_OVER_SECONDS
 from replidict.local_copy.runner import REVOKE_TIMEOUT
 from replidict.node.archiving import FINISH_WITHIN
 from tests.compat import old_release
-from tests.support.clusters import wait_until
+from tests.support.clusters import free_addresses, wait_until
 from tests.support.namespaces import run_in_namespaces
 from tests.support.serving import ROOT, Serve, curl, free_ports, http_status, killed_at_exit, run, wait_until_ready
 from tools.container_context import in_context
@@ -50,6 +50,7 @@ def make_secrets(folder: Path, name: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(["sh", DEPLOY / "secrets.sh", folder, name], capture_output=True, text=True)
 
 
+@pytest.mark.exhaustive
 def test_three_nodes_with_tls(tmp_path: Path) -> None:
     """The commands of the compose file start three nodes, which trust only each other, by the certificates of
     secrets.sh. With the token, a write on one can be read on another. A node that was stopped comes back."""
@@ -92,6 +93,8 @@ def test_three_nodes_with_tls(tmp_path: Path) -> None:
 
         probe = SERVICES["node2"]["healthcheck"]["test"]
         probe = [part.replace("localhost:8001", f"localhost:{http[1]}") for part in probe[1:]]
+        # Docker passes its user's proxy on to containers. Nobody listens at this one.
+        probe = ["env", "no_proxy=", f"http_proxy=http://{free_addresses(1)[0]}", *probe]
         wait_until(lambda: subprocess.run(probe, check=False).returncode == 0, "it is healthy", 60)
         assert nodes[1].end(signal.SIGTERM) == 0
         assert subprocess.run(probe, check=False, capture_output=True).returncode != 0
@@ -133,6 +136,7 @@ def test_half_a_pair_is_not_replaced(tmp_path: Path, gone: str) -> None:
     assert {file: file.read_bytes() for file in tmp_path.iterdir()} == before
 
 
+@pytest.mark.exhaustive
 def test_three_machines(tmp_path: Path) -> None:
     """With machine.yaml on each of three machines, a cluster works behind published ports. It keeps running while its
     containers are replaced one by one, one of them with its volume. It recovers when all restart with new addresses,
@@ -140,6 +144,7 @@ def test_three_machines(tmp_path: Path) -> None:
     run_in_namespaces("tests.docs.machines", tmp_path)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("begins", ["empty", "with peers"])
 def test_pods_replace_a_lost_volume(tmp_path: Path, begins: str) -> None:
     """With the arguments of kubernetes.yaml, pods create a cluster, or take over one that 0.5.0 has created with
@@ -230,6 +235,7 @@ def test_rolling_keeps_to_the_disruption_budget(tmp_path, last, status, after):
     assert ("disruption budget" in done.stderr) == bool(status)
 
 
+@pytest.mark.exhaustive
 def test_the_resources_of_kubernetes_are_valid() -> None:
     """The resources have only fields that Kubernetes knows, in the releases of the last years."""
     for resource in RESOURCES:

@@ -242,7 +242,7 @@ def run_example_with_await(example: doctest.DocTest) -> None:
     asyncio.run(run())
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("folder", "run"), [("api", run_example), ("aio", run_example_with_await)])
 def test_the_examples_of_the_previous_release_still_run(folder, run, tmp_path_factory, monkeypatch) -> None:
     """The docstring examples of the previous release still work, because people have copied them into

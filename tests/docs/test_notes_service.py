@@ -108,6 +108,7 @@ async def kill_each(hosts: list[Host]) -> Counter[str]:
     return load.greeted
 
 
+@pytest.mark.exhaustive
 def test_no_host_is_missed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     """The notes service works on three hosts under load. Whichever host is killed, no user is greeted more often than
     the limit allows, no login is lost, and the FastMCP server forgets no note.

@@ -74,6 +74,7 @@ def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.Monke
         logger.setLevel(level)
 
 
+@pytest.mark.exhaustive
 def test_the_pages_of_the_previous_release_still_run() -> None:
     """The examples in the previous release's pages still work, because people have copied them into their programs.
     They run in a process of their own, because Django can be configured only once.

@@ -21,7 +21,7 @@ def test_a_write_takes_one_round_trip_or_two() -> None:
         assert 0 < outage(world, silently=True) < 60
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_readers_keep_up() -> None:
     """Members without a vote receive every entry, and writes don't wait for them."""
     with far(3) as world:

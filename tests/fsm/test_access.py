@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from contextvars import copy_context
 from decimal import Decimal
@@ -30,6 +29,7 @@ from tests.support.state_machine import (
     perform,
     reloaded,
 )
+from tests.support.tiers import EFFORT
 from tests.support.token_holder import Generator
 
 APP = cmd.CreateToken("app", "id", b"verifier", ("flags/",), ("own/",), None)
@@ -396,8 +396,9 @@ def outside(machine):
     return keys, {name: machine.system_rows.get(name) for name in names}, machine.sessions[1]
 
 
-@pytest.mark.mostly_slow
-@pytest.mark.parametrize("seed", range(int(os.environ.get("REPLIDICT_FUZZ_SEEDS", "4"))))
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("seed", range(4 * EFFORT))
 def test_random_operations(seed):
     """Whatever a token sends, no node stops, nothing outside its prefixes changes, and its results don't depend on what
     it may not read. A node that has loaded a snapshot stays in step."""

@@ -366,6 +366,7 @@ def test_random_bytes(data: bytes) -> None:
     decode_hostile(data)
 
 
+@pytest.mark.slow
 @given(st.integers(-2, 15), st.one_of(st.binary(), values.map(encode), st.lists(values).map(encode)))
 def test_hostile_extensions(code: int, payload: bytes) -> None:
     """An extension with any payload, bare or as a key, decodes to a value or raises `EncodingError`."""

@@ -355,6 +355,7 @@ def compare(log: Log, model: Model) -> None:
     assert bool(coordination.clock.deadlines) == bool(deadlines)
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(st.lists(_steps, min_size=10, max_size=60))
 def test_it_does_what_the_model_says(steps: list[Operation]) -> None:

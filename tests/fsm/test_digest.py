@@ -8,6 +8,7 @@ from typing import Any
 from unittest import mock
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -21,6 +22,7 @@ from tests.support.state_machine import apply_operation, histories, new_state_ma
 from tests.support.storage import put
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(histories(), st.lists(st.integers(0, 30), max_size=4), st.randoms())
 def test_the_digest_depends_on_the_state_alone(history: list[bytes], cuts: list[int], order: Random) -> None:

@@ -51,6 +51,7 @@ _values = st.recursive(
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(_keys, _keys)
 def test_places_are_those_of_dict(left: Any, right: Any) -> None:
@@ -64,6 +65,7 @@ def test_places_are_those_of_dict(left: Any, right: Any) -> None:
     assert key_at(canonical_key(one), one) == left
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(_values, _values)
 @example({"a": 1, "b": 2}, {"b": 2, "a": 1})
@@ -174,7 +176,8 @@ def applied(prepare: str, *flags: str, **environment: str) -> str:
     return done.stdout
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(
     ("prepare", "flags", "environment"),
     [
@@ -197,6 +200,7 @@ def test_settings_do_not_matter(prepare: str, flags: list[str], environment: dic
     assert applied(prepare, *flags, **environment) == expected
 
 
+@pytest.mark.slow
 def test_iterating_compares_no_bytes_with_text() -> None:
     """`python -bb` forbids comparing "x" with b"x", but a dict that contains both can still be read."""
     script = """

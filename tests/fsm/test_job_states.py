@@ -326,7 +326,7 @@ def steps_with(count):
     return steps
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_long_queue_costs_no_more_than_a_short_one():
     """Counting, unique names and taking a job take the same steps with 100,000 jobs as with 100."""
     assert steps_with(100_000) == steps_with(100)

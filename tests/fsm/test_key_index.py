@@ -293,6 +293,7 @@ def test_a_scan_that_is_always_disturbed_ends(d: Dict, monkeypatch: pytest.Monke
     assert [key for key, _ in pairs] == ["k11", "k12", "k13"] and revision == d.revision
 
 
+@pytest.mark.slow
 @given(st.lists(_lists, max_size=12), st.sampled_from(["", "a", "ab", "z"]))
 def test_sorted_runs_find_exactly_the_keys_of_a_prefix(rounds: list[list[Any]], prefix: str) -> None:
     """`key_runs.within` finds exactly the keys with a prefix, however many of the keys have been sorted so far."""

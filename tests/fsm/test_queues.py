@@ -124,6 +124,7 @@ STEPS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(steps=st.lists(STEPS, max_size=40))
 def test_a_queue_does_what_its_model_does(steps: list[tuple[Any, ...]]) -> None:

@@ -198,7 +198,8 @@ def test_the_model_tries_every_operation_that_adds_data():
     assert {*map(type, growing_operations(Random(0), prepared()))} == {*get_args(cmd.OwnOperation)} - ADD_NOTHING
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.usefixtures("short_runs")
 @pytest.mark.parametrize("seed", range(5))
 def test_quotas_do_what_the_model_says(seed):
@@ -384,7 +385,7 @@ def test_a_cached_entry_that_becomes_a_job_is_not_evicted(queue):
     assert machine.coordination.queues.count(queue) == len(machine.items) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_evicted_keys_leave_nothing_in_memory():
     """Memory use stays flat while 5,000 keys are added and evicted, although their deadlines are far in the future."""
     machine = prepared(cmd.SetQuota("c/", 50_000, True))

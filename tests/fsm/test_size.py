@@ -123,6 +123,7 @@ def is_refusal(result: cmd.Result) -> bool:
     return isinstance(result, str) and result.startswith("DictFull: ")
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(_histories, st.integers(1, 4))
 def test_the_size_is_a_function_of_the_state(history: list[cmd.Operation], together: int) -> None:
@@ -136,6 +137,7 @@ def test_the_size_is_a_function_of_the_state(history: list[cmd.Operation], toget
     assert size_of(machine) == counted(machine)
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(_histories, st.lists(_growing | _others, min_size=3, max_size=5))
 def test_exactly_the_growth_past_the_limit_is_refused(history: list[cmd.Operation], tried: list[cmd.Operation]) -> None:

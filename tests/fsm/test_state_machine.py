@@ -550,6 +550,7 @@ def test_snapshot_and_tail_equal_full_replay(history: list[bytes], steps: list[A
         assert disk.machine.applied_index == len(history)
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(histories(), st.lists(st.integers(0, 30), max_size=6))
 def test_changes_absorb_what_follows(history: list[bytes], cuts: list[int]) -> None:

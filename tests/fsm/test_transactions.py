@@ -77,6 +77,7 @@ class Model:
         return self.revision
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(_steps, max_size=8))
 def test_a_transaction_does_what_a_dict_that_is_copied_would(steps: list[Any]) -> None:
@@ -232,6 +233,7 @@ _any_decimals = st.decimals(allow_nan=True, allow_infinity=True)
 _large = st.integers(-(10**1500), 10**1500)
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(_large | st.floats() | _any_decimals, _large | st.floats() | _any_decimals)
 def test_sums_depend_on_nothing_but_the_numbers(present: Any, by: Any) -> None:

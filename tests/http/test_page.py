@@ -18,7 +18,7 @@ from replidict import Options, ReplicatedDict
 from replidict.http import asgi, prefixes, streams
 from replidict.http.streams import Live
 from replidict.runtime import threads
-from tests.support.clusters import Dict, cluster, credentials, leader_of, steady_leader, wait_until
+from tests.support.clusters import Dict, cluster, leader_of, steady_leader, wait_until
 from tests.support.event_source import EventSource
 from tests.support.http import assert_problem, client_of, serving
 from tests.support.http import client as client
@@ -187,6 +187,7 @@ def test_a_token_sees_only_its_prefixes_and_no_programs(tmp_path):
         assert set(re.findall('prefix="(.*?)"', metrics)) == {"app/inner/"} and "replidict_quotas 1.0" in metrics
 
 
+@pytest.mark.slow
 def test_streams_share_their_queries(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ten streams query the node as often as one does. When the last one ends, the node is no longer queried."""
     queries: list[Live] = []
@@ -261,7 +262,7 @@ def test_a_dict_without_a_copy_shows_its_locks_and_queues_and_an_outage(tmp_path
     once its node is closed."""
     with (
         cluster(tmp_path, 1) as (node,),
-        ReplicatedDict.connect(str(node.status().address), copy=False, timeout=60, **credentials()) as d,
+        ReplicatedDict.connect(str(node.status().address), copy=False, timeout=60) as d,
         serving(d) as (port, _),
         EventSource(port, path="/live") as source,
     ):

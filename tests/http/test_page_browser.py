@@ -19,7 +19,7 @@ from selenium.webdriver.common.by import By
 from replidict import Options, ReplicatedDict
 from replidict.client import link
 from tests.support.browser import CHROMIUM, DRIVER, headless_chromium
-from tests.support.clusters import Dict, cluster, credentials, free_addresses, wait_until
+from tests.support.clusters import Dict, cluster, free_addresses, wait_until
 from tests.support.http import OPTIONS, serving
 from tests.support.http import port as port
 from tests.support.internals import runner_of
@@ -106,6 +106,7 @@ def named_leader(rows: list[str]) -> list[str]:
     return [row.split()[0] for row in rows if "leader" in row]
 
 
+@pytest.mark.exhaustive
 def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webdriver.Chrome) -> None:
     """The page shows the members, the leader and a held lock. When the leader is killed, the page shows the next
     one, without a reload, an error or a request to another host."""
@@ -157,6 +158,7 @@ def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webd
             wait_until(lambda: named_leader(browser.texts("#members tbody tr")) == [], "no leader is shown", 30)
 
 
+@pytest.mark.exhaustive
 def test_standbys_and_automatic_changes_are_shown(tmp_path: Path, chromium: webdriver.Chrome) -> None:
     """The page shows which member is a standby, and why the votes have moved. Standbys don't make a majority."""
     addresses = free_addresses(5)
@@ -189,6 +191,7 @@ def test_standbys_and_automatic_changes_are_shown(tmp_path: Path, chromium: webd
             browser.shows("#notice", "No majority: 1 of the 3 voters can be reached")
 
 
+@pytest.mark.exhaustive
 def test_figures_and_charts_show_what_there_is(d: Dict, port: int, chromium: webdriver.Chrome) -> None:
     """Large numbers fit into their boxes on any screen. If there were no writes, the page says so instead of showing
     their latency. The chart of writes begins when the node was opened."""
@@ -208,6 +211,7 @@ def test_figures_and_charts_show_what_there_is(d: Dict, port: int, chromium: web
         assert not browser.driver.find_element(By.ID, "took-none").is_displayed()
 
 
+@pytest.mark.exhaustive
 def test_the_last_tile_is_never_alone_in_its_row(d, port, chromium):
     """On any screen, the last tile shares its row, with or without the tiles for the archive and the certificate."""
     is_alone = """
@@ -234,6 +238,7 @@ def test_the_last_tile_is_never_alone_in_its_row(d, port, chromium):
             assert chromium.execute_script(is_alone) == [False] * 4, width
 
 
+@pytest.mark.exhaustive
 def test_attached_processes_are_shown(tmp_path: Path, chromium: webdriver.Chrome) -> None:
     """The processes that share this node are listed as long as they are attached."""
     with (
@@ -251,6 +256,7 @@ def test_attached_processes_are_shown(tmp_path: Path, chromium: webdriver.Chrome
         wait_until(lambda: len(browser.texts("#clients tbody tr")) == 1, "it is gone", 30)
 
 
+@pytest.mark.exhaustive
 def test_the_page_says_that_other_members_may_have_programs(tmp_path, chromium):
     """The page of a node without programs points to `replidict clients`, because other members may have some. Otherwise
     it would suggest that nobody uses the cluster."""
@@ -298,6 +304,7 @@ def test_keys_are_browsed_and_values_read_on_request(d: Dict, port: int, chromiu
         assert browser.fits(360) and browser.fits(320)
 
 
+@pytest.mark.exhaustive
 def test_the_token_is_asked_for(d: Dict, chromium: webdriver.Chrome) -> None:
     """With a token, the page asks for it before it shows anything, and reports a wrong one. It keeps the token when it
     is reloaded, and never puts it into a URL."""
@@ -328,6 +335,7 @@ def test_the_token_is_asked_for(d: Dict, chromium: webdriver.Chrome) -> None:
         assert token not in browser.driver.current_url
 
 
+@pytest.mark.exhaustive
 def test_an_access_token_sees_its_keys_until_it_ends(d: Dict, chromium: webdriver.Chrome) -> None:
     """The page works with an access token. Once that is revoked, the page asks for another."""
     d.update({"app/mine": 1, "other/theirs": 2})
@@ -344,6 +352,7 @@ def test_an_access_token_sees_its_keys_until_it_ends(d: Dict, chromium: webdrive
         browser.shows("#token-problem", "does not accept")
 
 
+@pytest.mark.exhaustive
 def test_the_page_says_when_its_node_is_gone(d: Dict, chromium: webdriver.Chrome) -> None:
     """If the page can't reach its node, it says so, and recovers when the node is back. If the node has stopped, it
     says that."""
@@ -362,6 +371,7 @@ def test_the_page_says_when_its_node_is_gone(d: Dict, chromium: webdriver.Chrome
         assert all("ERR_" in each for each in browser.complaints()), "only lost connections are logged"
 
 
+@pytest.mark.exhaustive
 def test_queues_schedules_and_failed_jobs_are_shown_as_text(d: Dict, port: int, chromium: webdriver.Chrome) -> None:
     """The page shows the counts of each queue, its schedules and the errors of failed jobs. HTML in names and errors is
     shown as plain text."""
@@ -383,6 +393,7 @@ def test_queues_schedules_and_failed_jobs_are_shown_as_text(d: Dict, port: int, 
         wait_until(lambda: not browser.texts("#failed tbody tr"), "no job has failed", 30)
 
 
+@pytest.mark.exhaustive
 def test_prefixes_and_programs_are_shown_as_text(tmp_path, chromium, monkeypatch):
     """The page shows how much of its quota a prefix uses, and lists connected programs. HTML in a prefix or in a
     program's name is shown as plain text."""
@@ -390,7 +401,7 @@ def test_prefixes_and_programs_are_shown_as_text(tmp_path, chromium, monkeypatch
     monkeypatch.setattr(link, "program_name", lambda: markup)
     with (
         cluster(tmp_path, 1) as [node],
-        ReplicatedDict.connect(node.status().address, timeout=60, **credentials()) as d,
+        ReplicatedDict.connect(node.status().address, timeout=60) as d,
         serving(node) as (port, _),
         tab(chromium) as browser,
     ):
@@ -404,6 +415,7 @@ def test_prefixes_and_programs_are_shown_as_text(tmp_path, chromium, monkeypatch
         assert not browser.texts("main img, main b") and browser.fits(360)
 
 
+@pytest.mark.exhaustive
 def test_the_share_of_a_growing_prefix_does_not_shrink_between_counts(d, port, chromium, monkeypatch):
     """The page compares a prefix's size at the last count with the dict's size at that time. So a prefix that holds all
     keys still shows 100% after the dict has grown."""

@@ -91,6 +91,7 @@ def test_the_exercise(tmp_path: Path) -> None:
         assert len({state["cluster_id"] for state in states}) == 1 and len({state["node_id"] for state in states}) == 3
 
 
+@pytest.mark.exhaustive
 def test_a_member_may_name_itself_in_join(tmp_path: Path) -> None:
     """An existing member starts although `--join` names its own address, as happens when all machines use the same
     `--join`."""
@@ -107,6 +108,7 @@ def test_a_member_may_name_itself_in_join(tmp_path: Path) -> None:
         assert status(url)["node_id"] == node_id
 
 
+@pytest.mark.exhaustive
 def test_peers_beside_a_cluster_are_told_to_join(tmp_path: Path) -> None:
     """If a new node is started with `--peer` for a node that already has a cluster, its log and `status` say to use
     `--join`. With `--join`, the same directory then enters the cluster."""
@@ -124,6 +126,7 @@ def test_peers_beside_a_cluster_are_told_to_join(tmp_path: Path) -> None:
             wait_until_ready(f"http://localhost:{http}")
 
 
+@pytest.mark.exhaustive
 def test_a_typo_in_peer_is_corrected(tmp_path: Path) -> None:
     """If `--peer` has a wrong address, `status` shows that the node is waiting for it. After a restart with the right
     address, the same directory forms the cluster."""
@@ -141,6 +144,7 @@ def test_a_typo_in_peer_is_corrected(tmp_path: Path) -> None:
         wait_until_ready(f"http://localhost:{http}")
 
 
+@pytest.mark.exhaustive
 def test_a_leader_that_is_stopped_hands_over(tmp_path: Path) -> None:
     """On SIGTERM or SIGINT, a leader transfers its leadership and exits with status 0. It can be started again."""
     # With this timeout, a busy machine causes no election.
@@ -274,6 +278,7 @@ def test_contradictory_options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(
     ("arguments", "exit_status", "message"),
     [

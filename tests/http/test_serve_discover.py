@@ -12,8 +12,10 @@ from tests.support.clusters import wait_until
 from tests.support.platforms import needs_many_loopbacks
 from tests.support.serving import Serve, curl, free_ports, http_status, killed_at_exit, run, status, wait_until_ready
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
+@pytest.mark.exhaustive
 @needs_many_loopbacks
 def test_the_same_command_creates_joins_and_replaces_a_lost_disk(tmp_path):
     """Three nodes with the same `--discover` list wait for each other, and say for whom. They form one cluster although

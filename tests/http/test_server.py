@@ -143,6 +143,7 @@ def test_clients_that_read_nothing(hurried: None, d: Dict, port: int) -> None:
         wait_until(lambda: client.socket.getsockopt(*error) == errno.ECONNRESET, "the server has cut it off")
 
 
+@pytest.mark.slow
 def test_clients_that_read_slowly(hurried: None, monkeypatch: pytest.MonkeyPatch, d: Dict) -> None:
     """A client that keeps reading gets the whole response, however long that takes."""
     monkeypatch.setattr("replidict.http.connection.TAKING_SECONDS", 2.0)

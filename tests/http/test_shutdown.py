@@ -10,7 +10,7 @@ import pytest
 from tests.support.platforms import needs_linux
 from tests.support.serving import ROOT, environment, free_ports
 
-pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs SIGTERM")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs SIGTERM")]
 
 HANG = """
 import ctypes, itertools, operator

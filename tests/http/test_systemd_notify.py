@@ -36,6 +36,7 @@ def test_a_manager_that_is_gone_does_no_harm(
     assert "can't send READY=1" in caplog.text
 
 
+@pytest.mark.slow
 @needs_linux("systemd's sockets, with their long or abstract names")
 @pytest.mark.parametrize("abstract", [False, True])
 def test_a_node_says_when_it_is_ready_and_when_it_stops(abstract: bool, tmp_path: Path) -> None:

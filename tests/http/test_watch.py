@@ -116,6 +116,7 @@ def test_the_number_of_streams_is_limited(path: str, port: int, monkeypatch: pyt
     wait_until(let_in, "there is room again")
 
 
+@pytest.mark.slow
 def test_only_a_client_that_reads_nothing_is_disconnected(d: Dict, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """A stream that its client does not read is closed after a while. One that is read stays open."""
     monkeypatch.setattr("replidict.http.connection.TAKING_SECONDS", 1.5)

@@ -18,7 +18,6 @@ from tests.support.clusters import (
     QUICK,
     STEADY,
     cluster,
-    credentials,
     free_addresses,
     in_an_outage,
     open_member,
@@ -85,7 +84,7 @@ def test_aio_open_waits_for_the_first_read(tmp_path):
     addresses = free_addresses(3)
 
     async def read():
-        async with aio.open(tmp_path / "n2", address=addresses[2], peers=addresses, timeout=60, **credentials()) as a:
+        async with aio.open(tmp_path / "n2", address=addresses[2], peers=addresses, timeout=60) as a:
             return copy_of(a).is_readable, a["users"]
 
     with member(tmp_path, addresses, 0) as first, member(tmp_path, addresses, 1):

@@ -9,7 +9,6 @@ from replidict import NotCommitted
 from replidict.local_copy import futures
 from tests.support.clusters import (
     Dict,
-    credentials,
     free_addresses,
     opener_for,
     set_timeout,
@@ -71,11 +70,12 @@ def test_no_wait_in_an_event_loop_or_in_the_threads_of_the_dict(d):
         assert d.status().queued_writes == 400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["attached", "connected-none"])
 def test_a_node_shows_the_backlog_of_its_programs(tmp_path, kind, monkeypatch):
     """A node's `queued_writes` includes the writes that are queued in attached and connected processes."""
     with (
-        Dict(tmp_path, address=free_addresses(1)[0], **credentials()) as node,
+        Dict(tmp_path, address=free_addresses(1)[0]) as node,
         opener_for(node, tmp_path, kind, timeout=60)() as d,
     ):
         with monkeypatch.context() as patched:

@@ -121,6 +121,7 @@ def test_a_restart_is_no_write(tmp_path: Path) -> None:
         assert writes(d) == 0
 
 
+@pytest.mark.slow
 def test_processes_that_share_a_node(tmp_path: Path) -> None:
     """The host and an attached process both see the writes of both, the latencies, the elections and the watches."""
 

@@ -10,7 +10,6 @@ from functools import partial
 import pytest
 
 from replidict import NotCommitted, TransactionConflict
-from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.fsm.key_map import KeyMap
 from replidict.fsm.values.codec import encode_key
 from replidict.local_copy import unconfirmed_reads
@@ -50,7 +49,7 @@ def stale_node_without_leader(root, missed, kind="own"):
         yield d, errors_of
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("kind", ["own", "attached", "attached-part", "attached-none"])
 def test_only_a_write_over_what_was_read_and_has_changed_is_refused(tmp_path, kind):
     """A program reads a stale copy without a leader, and then writes. A write is refused only if it would replace a
@@ -99,10 +98,13 @@ def test_only_a_write_over_what_was_read_and_has_changed_is_refused(tmp_path, ki
         wait_until(lambda: copy_of(d).unconfirmed_reads is None, "reads are no longer noted")
 
 
+@pytest.mark.slow
 def test_coroutines_are_refused_and_adapters_are_not(tmp_path):
     """After listing a stale copy, which counts as reading all keys, an asyncio write over a missed value raises
     `TransactionConflict`. An adapter's write is not refused, because its library would not expect that error.
     """
+    from replidict.contrib.apscheduler import ReplidictJobStore  # the quick tests lack APScheduler
+
     with stale_node_without_leader(tmp_path, {"users": ["ann"], "apscheduler/job": "new"}) as (d, errors_of):
         assert "users" not in list(d)
         jobs = ReplidictJobStore(d)

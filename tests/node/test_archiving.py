@@ -23,7 +23,7 @@ from replidict.node.lifecycle import node_runner
 from replidict.runtime.threads import clock
 from replidict.storage.archive import upload
 from tests.support.archives import FragileFolder, Weather, files_in
-from tests.support.clusters import cluster, credentials, free_addresses, leader_of, node_of, open_member, wait_until
+from tests.support.clusters import cluster, free_addresses, leader_of, node_of, open_member, wait_until
 from tests.support.command import stdout_of
 from tests.support.internals import runner_of
 
@@ -102,6 +102,7 @@ def test_closing_uploads_the_last_writes(tmp_path, monkeypatch, share):
     assert has_every_revision("archive", 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshot_retain", [0, 3])
 def test_an_idle_dict_uploads_nothing(tmp_path, archive, snapshot_retain):
     """Lease traffic alone causes no upload to the archive. Setting a key's ttl does, although it uses no revision."""
@@ -124,6 +125,7 @@ def test_an_idle_dict_uploads_nothing(tmp_path, archive, snapshot_retain):
     assert not [name for name in files_in(archive) if name.endswith(".db")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["full", "hanging"])
 def test_a_failing_archive_costs_no_write(tmp_path, archive, weather, monkeypatch, caplog, fault):
     """While the archive is full or hangs, writes succeed, the fault is logged, and `archive_lag` grows on every member.
@@ -179,6 +181,7 @@ def test_a_request_that_hangs_forever_is_given_up(tmp_path, archive, weather, mo
     assert has_every_revision(archive, 3) and "got no answer" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_follower_uploads_if_the_leader_hangs(tmp_path, archive, weathers, monkeypatch):
     """If the leader's requests to the archive hang, a follower uploads the writes instead."""
     monkeypatch.setattr(upload, "REQUEST_TIMEOUT", 0.1)
@@ -221,11 +224,12 @@ def test_closing_gives_up_on_a_hanging_archive(tmp_path, archive, weather, monke
     assert has_every_revision(archive, 3)
 
 
+@pytest.mark.slow
 def test_a_new_leader_without_the_history_leaves_no_gap(tmp_path, archive, weather):
     """If a member that started from a snapshot becomes the leader while the archive is behind, an older member uploads
     the entries that the new leader lacks."""
     first, second = free_addresses(2)
-    how = {"archive": archive, "options": replace(RARELY, log_retain=1), **credentials()}
+    how = {"archive": archive, "options": replace(RARELY, log_retain=1)}
     with ReplicatedDict(tmp_path / "old", address=first, **how) as old:
         wait_until(lambda: files_in(archive), "the first upload has begun")
 
@@ -241,6 +245,7 @@ def test_a_new_leader_without_the_history_leaves_no_gap(tmp_path, archive, weath
             )
 
 
+@pytest.mark.slow
 def test_a_follower_uploads_if_the_leader_has_no_archive(tmp_path, archive):
     """If only the followers have `archive=`, as happens while the option is rolled out, they upload the writes."""
     addresses = free_addresses(3)
@@ -256,6 +261,7 @@ def test_a_follower_uploads_if_the_leader_has_no_archive(tmp_path, archive):
         assert has_every_revision(archive, 5)
 
 
+@pytest.mark.slow
 def test_followers_leave_the_archive_to_the_leader(tmp_path, archive, weathers):
     """Only the current leader writes to the archive, before and after a transfer of leadership."""
     with cluster(tmp_path, archive=archive, options=OFTEN) as nodes:
@@ -281,6 +287,7 @@ def lost(tmp_path, archive):
     return archive
 
 
+@pytest.mark.slow
 def test_a_single_node_does_not_start_over_but_can_be_restored(tmp_path, lost):
     """A new single node refuses to start on an archive that has data, but can be restored from it. Each restored
     cluster writes to its own folder of the archive. Readers get the latest folder, unless they name an earlier one."""
@@ -323,7 +330,7 @@ def test_nodes_with_discover_wait_for_the_restored_one(tmp_path, lost):
     """Empty nodes with `discover=` don't create a cluster if the archive has data. They say to restore it, and join the
     restored node."""
     addresses = free_addresses(2)
-    how = {"discover": addresses, "voter_count": 2, "archive": lost, "options": OFTEN, **credentials()}
+    how = {"discover": addresses, "voter_count": 2, "archive": lost, "options": OFTEN}
     with ReplicatedDict(tmp_path / "second", address=addresses[1], **how) as second:
         with ReplicatedDict(tmp_path / "empty", address=addresses[0], **how) as first:
             for node in (first, second):
@@ -342,9 +349,7 @@ def test_nodes_with_discover_wait_for_the_restored_one(tmp_path, lost):
 def test_nodes_with_discover_create_a_cluster_over_an_empty_archive(tmp_path, archive):
     """A node with `discover=` creates a cluster if its archive is empty, and uploads to that archive."""
     [address] = free_addresses(1)
-    with ReplicatedDict(
-        tmp_path / "node", address=address, discover=address, voter_count=1, archive=archive, **credentials()
-    ) as d:
+    with ReplicatedDict(tmp_path / "node", address=address, discover=address, voter_count=1, archive=archive) as d:
         increment_n(d, 1)
     assert has_every_revision(archive, 1)
 
@@ -371,6 +376,7 @@ def test_founders_with_peers_leave_the_archive_of_another_cluster_alone(tmp_path
     assert files_in(lost) == files
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["is lost", "is unreachable"])
 def test_the_lag_of_an_idle_dict_grows_if_its_archive_fails(tmp_path, archive, weather, fault):
     """If the archive of an idle dict is deleted or unreachable, `archive_lag` becomes positive. It is 0 again only when
@@ -390,6 +396,7 @@ def test_the_lag_of_an_idle_dict_grows_if_its_archive_fails(tmp_path, archive, w
         assert Archive(archive).at() == {"n": 1}
 
 
+@pytest.mark.slow
 def test_a_program_that_runs_for_a_moment_renews_and_prunes_its_archive(tmp_path, archive):
     """If a program always closes its dict before any periodic upkeep is due, its archive still stays restorable, and
     old segments are pruned."""

@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry
 
 from replidict import Options, RemovedError, ReplicatedDict
 from replidict.contrib.prometheus import Collector
-from tests.support.clusters import credentials, free_addresses, leader_of, node_of, wait_until, wire_of
+from tests.support.clusters import free_addresses, leader_of, node_of, wait_until, wire_of
 from tests.support.command import inspect, stdout_of
 from tests.support.storage import delete_directory
 
@@ -36,7 +36,7 @@ class Machines:
         options = Options(replace_after=3, forget_after=4, durability="process")
         d = ReplicatedDict(
             self.path(address), address=address, discover=lambda: list(self.addresses), voter_count=3,
-            options=options, timeout=60, **credentials(), **arguments,
+            options=options, timeout=60, **arguments,
         )  # fmt: skip
         self.nodes[address] = self._stack.enter_context(d)
         return d
@@ -119,7 +119,7 @@ def test_the_vote_has_moved_when_close_returns(tmp_path, share):
     """When the only voter is closed, `close` waits until the standby has taken over its vote, so the cluster keeps
     working."""
     old, new = free_addresses(2)
-    arguments = {"discover": old, "voter_count": 1, "timeout": 60, **credentials()}
+    arguments = {"discover": old, "voter_count": 1, "timeout": 60}
     with ExitStack() as stack:
         first = stack.enter_context(ReplicatedDict(tmp_path / "old", address=old, share=share, zone="a", **arguments))
         first["k"] = 1

@@ -121,6 +121,7 @@ def test_a_place_that_cant_be_written(d: Dict, tmp_path: Path) -> None:
     d["still"] = "here"  # the node still accepts writes
 
 
+@pytest.mark.slow
 @as_root
 def test_a_full_disk_at_the_target(d: Dict, tmp_path: Path) -> None:
     """If the target's disk is full, the error names the target, no file is left there, and the node keeps running."""
@@ -134,6 +135,7 @@ def test_a_full_disk_at_the_target(d: Dict, tmp_path: Path) -> None:
     assert d.backup(tmp_path / "b").keys == 5
 
 
+@pytest.mark.slow
 @as_root
 def test_room_is_left_on_the_nodes_own_disk(tmp_path: Path) -> None:
     """A backup to the node's own disk gives up before that is full, because the node needs space to continue."""
@@ -350,6 +352,7 @@ def test_what_a_node_sends_another_is_no_backup(d: Dict, tmp_path: Path) -> None
     assert not (tmp_path / "r").exists()
 
 
+@pytest.mark.slow
 @as_root
 def test_a_restore_is_whole_or_nothing(d: Dict, tmp_path: Path) -> None:
     """If a restore runs out of disk space, it leaves no node behind, and can be repeated elsewhere."""
@@ -494,6 +497,7 @@ def test_what_a_killed_process_left_is_cleared_away(tmp_path: Path) -> None:
         assert names_in(tmp_path / "d" / "snapshots") == ["mine"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("often")
 @as_root
 def test_no_room_for_snapshots(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -25,7 +25,6 @@ from replidict.storage.high_water_mark import HighWaterMark
 from tests.support.clusters import (
     Dict,
     cluster,
-    credentials,
     free_addresses,
     leader_of,
     node_of,
@@ -64,6 +63,7 @@ def catch_up(nodes: list[Dict]) -> None:
 # -- what a write costs -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_write_is_a_short_path(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
     """A write takes at most 165 Python calls on the leader and 90 on a follower, not counting timers."""
     monkeypatch.setattr(replication, "COMMIT_DELAY", 60.0)
@@ -101,8 +101,8 @@ def test_a_write_is_a_short_path(nodes: list[Dict], monkeypatch: pytest.MonkeyPa
     for position, node in enumerate(nodes):
         totals = [each[position] + (each[3] if node is leader else 0) for each in counts_after_each_write]
         calls = sorted(after - before for before, after in pairwise(totals) if after > before)
-        # Authentication tags and TLS need more calls, and so do Windows and Python without the GIL.
-        allowance = 20 * bool(credentials()) + 10 * (sys.platform == "win32" or not HAS_GIL)
+        # Windows and Python without the GIL need more calls.
+        allowance = 10 * (sys.platform == "win32" or not HAS_GIL)
         # On a slow machine, timers fire during most writes.
         assert calls[len(calls) // 10] <= (165 if node is leader else 90) + allowance
 

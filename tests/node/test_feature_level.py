@@ -73,6 +73,7 @@ def test_a_write_above_the_level_names_who_is_in_the_way(alone: Dict) -> None:
     assert [member.release for member in alone.members() if member.address == missing] == [None]
 
 
+@pytest.mark.slow
 def test_any_number_of_writes_above_the_level_is_refused(alone: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """Thousands of queued writes that need a higher feature level are all refused, and the node keeps running."""
     monkeypatch.setattr(cmd.Put, "level", LEVEL)

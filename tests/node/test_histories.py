@@ -16,6 +16,8 @@ from replidict.node import founder_check
 from tests.support.clusters import QUICK, Dict, free_addresses, leader_of, node_of, wait_until
 from tests.support.command import recover
 
+pytestmark = pytest.mark.slow
+
 CHOOSE_ONE = (
     "delete no directory.*stop all nodes, and run `replidict recover` on its directories.*directories and join="
 )
@@ -132,7 +134,6 @@ def test_missing_volumes_are_mounted(site: Site, caplog: pytest.LogCaptureFixtur
     site.survives_with("first")
 
 
-@pytest.mark.slow
 def test_the_witness_is_gone_for_good(site: Site) -> None:
     """Two founders have begun a second history, and have learned of the first one from a node that is now gone. After a
     restart they still say what to do, and `recover` can keep their history."""
@@ -144,7 +145,6 @@ def test_the_witness_is_gone_for_good(site: Site) -> None:
     site.survives_with("second")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "holder"), [(["ab"], "b"), (["bc", "ac"], "c")], ids=["a second history", "a forked history"]
 )
@@ -164,7 +164,6 @@ def test_one_of_two_histories_is_chosen(site: Site, before: list[str], holder: s
     site.survives_with(f"written by {before[-1]}")
 
 
-@pytest.mark.slow
 def test_one_disk_is_lost(site: Site) -> None:
     """A founder that has lost its disk says that it must be removed and then join again. Following that advice keeps
     the data."""
@@ -179,7 +178,6 @@ def test_one_disk_is_lost(site: Site) -> None:
     site.survives_with("first")
 
 
-@pytest.mark.slow
 def test_two_disks_are_lost(site: Site) -> None:
     """If two of three founders have lost their disks, no majority is left to remove them, so every node advises
     `recover`. Following that advice keeps the data."""
@@ -194,7 +192,6 @@ def test_two_disks_are_lost(site: Site) -> None:
     site.survives_with("first")
 
 
-@pytest.mark.slow
 def test_an_entry_of_the_list_is_replaced(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     """If `peers=` is edited to replace a member, the nodes say to let the new one join, and to remove the old one.
     Following that advice keeps the data."""
@@ -208,7 +205,6 @@ def test_an_entry_of_the_list_is_replaced(site: Site, caplog: pytest.LogCaptureF
     site.survives_with("first")
 
 
-@pytest.mark.slow
 def test_the_list_shrinks_from_five_to_three(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     """If two of five members are dropped from `peers=`, the others log that they must be removed with `remove_peer`.
     Following that advice keeps the data."""

@@ -261,6 +261,7 @@ def test_an_identity_that_was_being_written(tmp_path: Path, left: bytes) -> None
         assert re.fullmatch("[0-9a-f]{32}", identity) and directory.new_identity() == identity
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rank", [0, -1])
 def test_a_cluster_is_created_once(tmp_path: Path, stack: ExitStack, rank: int) -> None:
     """If the node that created a cluster loses its disk and is started with an empty one, it stops permanently, and the
@@ -318,6 +319,7 @@ def test_a_member_that_was_away_stops_nobody(tmp_path: Path, stack: ExitStack) -
     rejoined.set("key", "goes on", timeout=30)
 
 
+@pytest.mark.slow
 def test_a_founder_does_not_join(tmp_path: Path, stack: ExitStack) -> None:
     """A new node can't join with the address of a founder that has not been started yet, or with the leader's."""
     addresses = free_addresses(3)
@@ -373,6 +375,7 @@ def test_an_address_that_can_not_be_had(tmp_path: Path) -> None:
         assert len(nodes[0].members()) == 1
 
 
+@pytest.mark.slow
 def test_without_a_leader(tmp_path: Path, stack: ExitStack) -> None:
     """Without a leader, a node still lists the members, but not their progress, and joining fails within its timeout.
     Once there is a leader, it succeeds with the same directory."""
@@ -493,6 +496,7 @@ def test_a_change_that_runs_out_of_time_gives_its_reason(tmp_path: Path, monkeyp
             alone.remove_peer(addresses[1], timeout=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", [0, -1])
 def test_removed_while_it_was_down(tmp_path: Path, stack: ExitStack, which: int) -> None:
     """A node that was removed while it was down learns of it when it is started. It stops without causing an

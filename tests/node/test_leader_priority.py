@@ -10,6 +10,7 @@ from replidict.testing.cluster import free_addresses
 from tests.support.clusters import leader_of, node_of, steady_leader, wait_until
 
 
+@pytest.mark.slow
 def test_the_preferred_node_leads_until_its_disk_gets_slow(tmp_path, monkeypatch, caplog):
     """The node with the highest `leader_priority` leads. When its disk gets slow, it hands over to the node with the
     next priority, and logs why. No write fails in the meantime."""

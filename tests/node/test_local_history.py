@@ -79,6 +79,7 @@ def test_the_folders_are_synced_for_the_first_segment(tmp_path):
         assert history_bytes_in(tmp_path) and folders <= synced
 
 
+@pytest.mark.slow
 def test_a_crash_leaves_no_gap(tmp_path, monkeypatch):
     """The Raft log keeps entries that are in no history segment yet. After a crash, the next start writes them, so the
     history has no gap."""
@@ -94,6 +95,7 @@ def test_a_crash_leaves_no_gap(tmp_path, monkeypatch):
     assert [each.value for each in Archive(tmp_path / "crashed").history("n")] == list(range(1, 101))
 
 
+@pytest.mark.slow
 def test_the_history_is_limited(tmp_path, monkeypatch):
     """The history never exceeds its size limit: the node takes a snapshot, and drops the oldest revisions."""
     monkeypatch.setattr(local_history, "LIMIT", 200_000)
@@ -205,6 +207,7 @@ def test_purging_deleted_values(tmp_path):
     assert contains_password("d") and not contains_password("new")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(user_id() != 0, reason="only root may mount a small disk")
 def test_it_gives_way_on_a_full_disk(tmp_path, caplog, monkeypatch):
     """When the disk fills up, the node deletes its history and snapshots before it refuses a value. The history begins
@@ -326,6 +329,7 @@ def test_a_short_history_stands_in_for_the_snapshot_of_a_large_dict(tmp_path, mo
         assert sum("extra" not in file.name for file in automatic.files) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["the history outgrows its limit", "the disk gets tight", "a tight disk fills up"])
 def test_what_stands_in_for_a_snapshot_outlasts_a_large_mistake(tmp_path, monkeypatch, then):
     """If a large dict has postponed a snapshot, the history up to that point is kept even when later writes exceed its

@@ -10,6 +10,8 @@ from replidict.runtime import long_work
 from tests.support.clusters import wait_until
 from tests.support.internals import copy_of
 
+pytestmark = pytest.mark.slow
+
 COUNT = 2000
 
 

@@ -10,9 +10,10 @@ import pytest
 
 from replidict import ReplicatedDict
 
-pytestmark = pytest.mark.skipif(
-    not Path("/proc/self/statm").exists(), reason="needs /proc to measure the memory in use"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="needs /proc to measure the memory in use"),
+]
 
 FILL = """
 import logging, resource, sys

@@ -57,6 +57,7 @@ assert guard.refusal is None, guard.refusal
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux" or platform.libc_ver()[0] != "glibc", reason="needs malloc_trim")
 def test_freed_memory_is_released_before_anything_is_refused():
     """The guard returns freed heap memory to the system before it refuses values. Holes in the heap count towards a

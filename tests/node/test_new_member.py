@@ -11,7 +11,7 @@ from replidict import ReadTimeout, ReplicatedDict, ReplidictError
 from replidict.api.internals import let_attach
 from replidict.raft import replication
 from replidict.raft.replication import Replication
-from tests.support.clusters import credentials, free_addresses, wait_until
+from tests.support.clusters import free_addresses, wait_until
 from tests.support.command import run
 from tests.support.internals import copy_of
 
@@ -23,7 +23,7 @@ LONG = 60
 @pytest.fixture
 def start(tmp_path):
     with ExitStack() as opened:
-        yield lambda name, **how: opened.enter_context(ReplicatedDict(tmp_path / name, **credentials(), **how))
+        yield lambda name, **how: opened.enter_context(ReplicatedDict(tmp_path / name, **how))
 
 
 class Feed:
@@ -75,7 +75,7 @@ def test_the_copy_is_handed_out_only_when_it_is_whole(start, feed, tmp_path):
     with pytest.raises(ReadTimeout, match="has not received the cluster's data"):
         d.get("first")
     with pytest.raises(ReplidictError, match="has not received the cluster's data"):
-        ReplicatedDict.connect(feed.new, timeout=1, **credentials())
+        ReplicatedDict.connect(feed.new, timeout=1)
     exported = run(feed.new, "export", "--timeout", str(SHORT))
     assert exported.exit_code and not exported.stdout
     with d.watch(snapshot=True) as watch:

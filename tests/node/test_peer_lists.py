@@ -44,6 +44,7 @@ def assert_fails_with(d: Dict, text: str) -> None:
         d.barrier(timeout=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", [{"secret": SECRET}, {"share": True}], ids=["embedded", "shared"])
 def test_new_peers_are_told_to_join(start: Start, how: dict[str, Any]) -> None:
     """New nodes whose `peers=` lists a node with data don't create a second cluster, and their errors say to use
@@ -72,6 +73,7 @@ def test_a_typo_is_corrected(start: Start) -> None:
     assert start(a, peers=[b, c]).get("key", linearizable=True) == "value"
 
 
+@pytest.mark.slow
 def test_a_correction_reaches_the_node_of_a_killed_program(tmp_path: Path) -> None:
     """If a program with `share=True` and a typo in `peers=` is killed, a corrected list takes effect in the next
     program, even though the old node process is still running."""
@@ -94,6 +96,7 @@ def test_without_a_list_the_members_stay(start: Start, tmp_path: Path) -> None:
     assert_fails_with(start(own), f"directory {re.escape(str(tmp_path))}.* {peer} .*earlier start.*empty directory")
 
 
+@pytest.mark.slow
 def test_a_timeout_says_who_has_left(start: Start) -> None:
     """When one of two voters is closed, the other's errors say that both must be open, and which one has left. They
     also say if `peers=` names other members than the directory has."""

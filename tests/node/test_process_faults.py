@@ -13,7 +13,7 @@ from tests.support.clusters import free_addresses
 from tests.support.processes import Process, equal_copies, start_all
 from tests.support.storage import small_disk
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount a small disk")

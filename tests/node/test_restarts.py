@@ -118,6 +118,7 @@ def test_the_wall_clock_does_not_count(path, monkeypatch):
     assert hours_counted(path) == 0
 
 
+@pytest.mark.slow
 @needs_linux("time namespaces")
 def test_a_time_namespace_has_a_boot_id_of_its_own():
     """`boot_id()` is the same in another process, but differs in another time namespace, which has its own
@@ -145,6 +146,7 @@ os.kill(os.getpid(), 9)
 """
 
 
+@pytest.mark.slow
 def test_the_leases_of_the_previous_process_end_at_once(tmp_path):
     """When a dict is reopened after a kill -9, the dead process's leased keys and locks are gone, and a new job doesn't
     go to its waiting request. In a copy of the directory they stay, because the process might still be running on the

@@ -42,6 +42,7 @@ def misapply(node: Dict) -> None:
     machine.apply = wrong  # type: ignore[method-assign]
 
 
+@pytest.mark.slow
 def test_members_show_the_same_digest(tmp_path: Path) -> None:
     """`status()` and `members()` show the digest of each node's state, and all nodes arrive at the same one."""
     with cluster(tmp_path) as nodes:
@@ -88,6 +89,7 @@ def test_a_changed_row_is_found_when_its_file_is_opened(tmp_path: Path) -> None:
     assert done.exit_code == 5 and "diverged" in done.output
 
 
+@pytest.mark.slow
 def test_two_that_differ_go_on_and_say_so(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -106,7 +108,7 @@ def test_two_that_differ_go_on_and_say_so(
         assert nodes[0].get("key", linearizable=True) == "right"
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(("story", "nodes"), STORIES, ids=[story.__name__ for story, _ in STORIES])
 def test_who_differs_stops_and_nobody_else(story: Scenario, nodes: int, seed: int) -> None:

@@ -728,6 +728,7 @@ def test_a_follower_pauses_after_its_own_failure(
         assert not snapshots.under_way
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("silent", [0.0, 3.0])
 def test_a_follower_catches_up_under_load(silent: float) -> None:
@@ -777,7 +778,8 @@ def test_a_follower_catches_up_under_load(silent: float) -> None:
         assert len(leader_engine.log) < 50
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("limited_by", ["size of the snapshot", "leader's disk"])
 def test_a_follower_without_room_does_not_fill_the_leaders_disk(
     monkeypatch: pytest.MonkeyPatch, limited_by: str

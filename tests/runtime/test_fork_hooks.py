@@ -51,6 +51,7 @@ def child() -> Iterator[None]:
             os.close(descriptor)
 
 
+@pytest.mark.slow
 def test_lock_of_a_directory(tmp_path: Path) -> None:
     """When a node is closed, its directory can be opened again, even if a child that was forked meanwhile still
     runs."""
@@ -60,6 +61,7 @@ def test_lock_of_a_directory(tmp_path: Path) -> None:
         Directory(tmp_path / "d").close()  # raises if the child still holds the lock
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closed_already", [0, 30])  # many, because a child closes descriptors in any order
 def test_address(closed_already: int) -> None:
     """When a node is closed, its address can be used again, even if a child that was forked meanwhile still runs. That
@@ -75,6 +77,7 @@ def test_address(closed_already: int) -> None:
             sock.close()
 
 
+@pytest.mark.slow
 def test_socket_for_processes(tmp_path: Path) -> None:
     """A child does not keep its parent's Unix socket open: clients see the connection close, and new ones are
     refused."""
@@ -114,6 +117,7 @@ def test_accepting_waits_for_no_other_thread(tmp_path: Path) -> None:
         sock.close()
 
 
+@pytest.mark.slow
 def test_a_child_that_is_forked_while_a_file_is_opened_can_end() -> None:
     """If a signal handler forks inside `open_closed_in_child`, the child can exit with `SystemExit`, and gets no error
     from a lock that it has inherited.
@@ -134,6 +138,7 @@ def test_a_child_that_is_forked_while_a_file_is_opened_can_end() -> None:
     assert os.waitpid(pid, 0)[1] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("thread", ["node", "helper"])
 def test_a_fork_waits_until_a_thread_has_left_sqlite(
     d: ReplicatedDict, thread: str, monkeypatch: pytest.MonkeyPatch
@@ -166,6 +171,7 @@ def test_a_fork_waits_until_a_thread_has_left_sqlite(
     d["after the fork"] = 1  # the node still works
 
 
+@pytest.mark.slow
 def test_long_work_and_an_idle_node_pause_for_a_fork(d: ReplicatedDict, monkeypatch: pytest.MonkeyPatch) -> None:
     """A fork doesn't have to wait for the end of a long query, such as a snapshot's, or for an idle
     node: both pause.
@@ -190,6 +196,7 @@ def test_long_work_and_an_idle_node_pause_for_a_fork(d: ReplicatedDict, monkeypa
     assert isinstance(counting.exception(60), InterruptedError)
 
 
+@pytest.mark.slow
 def test_a_stuck_node_delays_a_fork_only_for_a_while(d: ReplicatedDict, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the node's thread is stuck, a fork waits only for `FORK_WAIT`. The dict works during and after the fork."""
     monkeypatch.setattr(fork_hooks, "FORK_WAIT", 0.01)
@@ -198,6 +205,7 @@ def test_a_stuck_node_delays_a_fork_only_for_a_while(d: ReplicatedDict, monkeypa
     d["k"] = 1
 
 
+@pytest.mark.slow
 def test_a_node_keeps_working_while_a_fork_waits_for_another_thread(
     d: ReplicatedDict, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -219,6 +227,7 @@ def test_a_node_keeps_working_while_a_fork_waits_for_another_thread(
         writing.result(60)
 
 
+@pytest.mark.slow
 def test_a_signal_during_a_fork_leaves_no_lock_held() -> None:
     """If a `KeyboardInterrupt` is raised in the hooks after a fork, other threads can still open sockets afterwards."""
     done = run_script("""

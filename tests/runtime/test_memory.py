@@ -53,6 +53,7 @@ def test_without_control_groups(tmp_path: Path) -> None:
     assert 2**27 < (memory_limit() or 0) < 2**50
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems refuse or ignore these limits")
 @pytest.mark.parametrize(("kind", "expected"), [("RLIMIT_DATA", 400), ("RLIMIT_AS", 200)])
 def test_resource_limits(kind: str, expected: int) -> None:
@@ -66,6 +67,7 @@ def test_resource_limits(kind: str, expected: int) -> None:
     assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=100) == f"{expected}\n"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_memory_that_is_used_is_not_left() -> None:
     """`memory_left` falls by 100 MiB when the process allocates that much."""

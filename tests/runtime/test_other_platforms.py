@@ -57,6 +57,7 @@ def test_on_an_emulated_macos():
     assert "skipped" not in run(sys.executable, "-m", "tools.macos", *tests, cwd=i386.ROOT)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not i386.PYTHON.exists(), reason="needs Python for i386: run `python -m tools.i386 -V`")
 def test_backup_and_restore_on_32_bits(tmp_path):
     """A 32-bit Python can restore a backup from this one, although the revisions then exceed 32 bits, and this Python

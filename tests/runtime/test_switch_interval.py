@@ -76,6 +76,7 @@ def write_until_lowered(d):
     write_until(d, lambda: monitor(d).restore_at != float("inf"), "the node lowers the interval")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [False, True])
 def test_it_is_lowered_while_a_busy_program_writes(tmp_path, share):
     """The switch interval is lowered while a program writes beside a computing thread, and `status` shows the wait for
@@ -86,6 +87,7 @@ def test_it_is_lowered_while_a_busy_program_writes(tmp_path, share):
         wait_until(lambda: sys.getswitchinterval() == DEFAULT_INTERVAL, "the interval is restored")
 
 
+@pytest.mark.slow
 def test_a_linearizable_read_lowers_it():
     """Beside a computing thread, linearizable reads lower the switch interval, because they wait for the
     node's thread.
@@ -94,6 +96,7 @@ def test_a_linearizable_read_lowers_it():
         wait_until(lambda: (cluster[0].get("k", linearizable=True), is_lowered())[1], "the interval is lowered")
 
 
+@pytest.mark.slow
 def test_a_program_that_is_not_busy_sees_no_change(d, changes):
     """Without a computing thread, the switch interval is never changed, even if the program writes as
     fast as it can.
@@ -103,6 +106,7 @@ def test_a_program_that_is_not_busy_sees_no_change(d, changes):
     assert changes == []
 
 
+@pytest.mark.slow
 def test_it_is_restored_when_the_program_calms_down(d):
     """The switch interval is restored when the computing thread ends, although the writes go on."""
     with computing():
@@ -110,6 +114,7 @@ def test_it_is_restored_when_the_program_calms_down(d):
     write_until(d, lambda: sys.getswitchinterval() == DEFAULT_INTERVAL, "the interval is restored")
 
 
+@pytest.mark.slow
 def test_waiting_is_no_call(tmp_path, changes):
     """In a busy program, waiting for a job, a lock or a change does not lower the switch interval. Nor do lease
     renewals, or waits that time out.
@@ -129,6 +134,7 @@ def test_waiting_is_no_call(tmp_path, changes):
             assert changes == [] and not any(wait.done() for wait in waits)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("own", "option"), [(0.004, 0.0002), (1e-9, None), (DEFAULT_INTERVAL, None), (DEFAULT_INTERVAL, 0.01)]
 )
@@ -143,6 +149,7 @@ def test_it_is_left_alone(tmp_path, changes, own, option):
     assert changes == [own]  # only the test's own call
 
 
+@pytest.mark.slow
 def test_a_value_that_is_set_meanwhile_stays(d, for_ever):
     """If the program sets its own switch interval while the dict has lowered it, closing the dict keeps that value."""
     with computing():
@@ -153,6 +160,7 @@ def test_a_value_that_is_set_meanwhile_stays(d, for_ever):
     assert sys.getswitchinterval() == pytest.approx(0.002)
 
 
+@pytest.mark.slow
 def test_the_last_dict_to_close_restores_it(tmp_path, for_ever):
     """If two dicts have lowered the switch interval, it is restored only when the second one is closed."""
     with ReplicatedDict(tmp_path / "a") as first, ReplicatedDict(tmp_path / "b") as second, computing():
@@ -164,6 +172,7 @@ def test_the_last_dict_to_close_restores_it(tmp_path, for_ever):
         assert sys.getswitchinterval() == DEFAULT_INTERVAL
 
 
+@pytest.mark.slow
 def test_the_shortest_interval_of_two_dicts_applies(tmp_path, for_ever):
     """If two dicts have different `switch_interval` options, the shorter one applies, whichever dict wrote last."""
     longer = Options(switch_interval=0.002)
@@ -182,6 +191,7 @@ def is_starving():
     return sys.getswitchinterval() == pytest.approx(STARVED_INTERVAL, abs=1e-6)
 
 
+@pytest.mark.slow
 @needs_linux("a count of a thread's wakeups")
 def test_an_event_loop_that_is_never_idle_lowers_it_without_calls(tmp_path):
     """An event loop that is never idle starves the node of the GIL, so the switch interval is lowered even without
@@ -220,6 +230,7 @@ def simulate_starvation(monkeypatch, busy_threads=1):
         check()
 
 
+@pytest.mark.slow
 def test_the_interval_for_starvation_ends_although_calls_go_on(d, for_ever, monkeypatch, changes):
     """After starvation has ended, the very short switch interval gives way to the usual lowered one
     while writes go on.
@@ -232,6 +243,7 @@ def test_the_interval_for_starvation_ends_although_calls_go_on(d, for_ever, monk
     assert changes == [0.001, STARVED_INTERVAL, 0.001]
 
 
+@pytest.mark.slow
 def test_threads_that_take_turns_are_not_taken_for_an_event_loop(d, monkeypatch, changes):
     """Long waits for the GIL don't count as starvation if two threads share the processor time. The very short switch
     interval would halve their throughput.
@@ -241,6 +253,7 @@ def test_threads_that_take_turns_are_not_taken_for_an_event_loop(d, monkeypatch,
     assert STARVED_INTERVAL not in changes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("own", "option"), [(0.004, 0.001), (DEFAULT_INTERVAL, None)])
 def test_starvation_leaves_it_alone(tmp_path, monkeypatch, changes, own, option):
     """Starvation doesn't change the switch interval if the program has set its own, or if `switch_interval` is None."""
@@ -259,6 +272,7 @@ def test_threads_are_not_examined_if_no_node_may_change_the_interval(monkeypatch
     check()
 
 
+@pytest.mark.slow
 @needs_linux("a count of a thread's wakeups")
 def test_a_long_native_call_is_not_taken_for_starvation(d, changes):
     """A long native call that holds the GIL does not trigger the very short switch interval for starvation."""
@@ -296,6 +310,7 @@ def test_a_long_native_call_is_not_taken_for_many_turns():
     assert 10 < gil_monitor.scaled_wait(10, 0.0002, DEFAULT_INTERVAL) < 20
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork")
 def test_a_forked_child_has_the_default(d, for_ever):
     """A forked child has the default switch interval, while its parent keeps the lowered one."""
@@ -325,6 +340,7 @@ with ReplicatedDict(sys.argv[1]) as d:
 """
 
 
+@pytest.mark.slow
 def test_nothing_changes_under_gevent(tmp_path):
     """Under gevent, the switch interval is never lowered, even if a real thread computes."""
     subprocess.run([sys.executable, "-c", UNDER_GEVENT, str(tmp_path)], check=True, timeout=120)

@@ -99,6 +99,7 @@ def test_close_does_not_wait_for_a_hanging_disk(tmp_path, caplog, quick_watchdog
         assert reopened["k"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="there is no node process")
 def test_a_silent_node_process_is_reported(tmp_path, caplog, monkeypatch):
     """If the node process is suspended, an attached process reports it as silent, without blaming the disk, and

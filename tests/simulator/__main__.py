@@ -79,11 +79,8 @@ def show(result: Result, lines: int) -> str:
     )
 
 
-def find(mutant: Mutant, first: int | None = None) -> tuple[str, int | None]:
-    """Return what detects a mutant, and how many seeds that took, or None if nothing detects it.
-
-    The seed `first` is tried before the others, to save time.
-    """
+def find(mutant: Mutant) -> tuple[str, int | None]:
+    """Return what detects a mutant, and how many seeds that took, or None if nothing detects it."""
     if mutant.scenario is not None:
         with without(mutant.name), new_cluster(1, mutant.nodes, STORY_OPTIONS) as cluster:
             try:
@@ -91,7 +88,7 @@ def find(mutant: Mutant, first: int | None = None) -> tuple[str, int | None]:
             except Violation as violation:
                 return f"story: {mutant.scenario.__name__.replace('_', ' ')} ({violation.invariant})", 0
         return "nothing", None
-    for seed in [*([] if first is None else [first]), *range(mutant.within)]:
+    for seed in range(mutant.within):
         settings = {"connected": True, "nodes": 3, "seconds": 20.0} if mutant.connected else {}
         result = simulate(seed, changing=mutant.changing, without=mutant.name, **settings)
         if result.violation is not None:

@@ -12,8 +12,6 @@ from tests.simulator.autopilot_scenarios import FORGET_AFTER, REPLACE_AFTER, mem
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import put, until
 
-pytestmark = pytest.mark.simulated
-
 OPTIONS = Options(heartbeat=0.2, election_timeout=0.7, log_retain=5)
 
 
@@ -50,7 +48,8 @@ def test_the_promotion_follows_the_demotion_at_once():
         until(cluster, lambda: standby.address in members(cluster).voters, "it is promoted", OPTIONS.heartbeat / 4)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(("stop_first", "same_address"), [(False, False), (True, False), (True, True)])
 def test_a_deploy_with_default_options(stop_first, same_address):
     """With default options, a deploy can replace all machines, whether each old one stops before or after its successor
@@ -94,12 +93,14 @@ def test_a_leader_knows_of_a_voter_that_was_closed_before_it_joined():
         until(cluster, lambda: last.address in members(cluster).voters, "it takes the other one", REPLACE_AFTER / 5)
 
 
+@pytest.mark.slow
 def test_any_zone_can_be_lost():
     with new_cluster(1, 3, OPTIONS) as cluster:
         vote_scenarios.every_zone_is_lost_in_turn(cluster)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("seed", range(4))
 def test_a_member_that_flaps_at_random_causes_few_changes(seed):
     with new_cluster(seed, 3, OPTIONS) as cluster:
@@ -132,7 +133,7 @@ def test_standbys_cause_no_extra_full_steps():
         assert len(full_steps) <= 10 + 4 * (cluster.loop.now - began) / OPTIONS.heartbeat < 100
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 def test_overlapping_outages_evict_no_live_member(seed):
     """After ten random, overlapping outages, all five nodes are members again with their original disks, at least three

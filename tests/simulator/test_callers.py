@@ -4,7 +4,6 @@ slow, hang, raise or are cancelled, and another task writes all the time."""
 from __future__ import annotations
 
 import asyncio
-import os
 from collections import Counter
 from contextlib import suppress
 from itertools import pairwise
@@ -16,8 +15,7 @@ from replidict import LockLost, LockTimeout, NotCommitted, OutcomeUnknown, ReadT
 from replidict.api.leadership import SHORTEST_PAUSE
 from replidict.testing import simulate
 from tests.support.internals import copy_of
-
-pytestmark = pytest.mark.simulated
+from tests.support.tiers import EFFORT
 
 CALLING = 25.0
 """When the last call begins."""
@@ -32,7 +30,7 @@ ACCOUNTS = [f"accounts/{number}" for number in range(3)]
 TRANSACT_LOCK = "replidict.transact"
 
 DOCUMENTED = (NotCommitted, OutcomeUnknown, ReadTimeout, LockTimeout)
-SEEDS = int(os.environ.get("REPLIDICT_CALLER_SEEDS", "3"))
+SEEDS = 3 * EFFORT
 
 
 class BodyError(Exception):
@@ -184,7 +182,8 @@ class Callers:
         assert self.has_faults or {"transfer", "add_up", "lock", "semaphore", "job", "value", "work"} <= {*self.done}
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_callers_that_misbehave_harm_nobody(seed):
     """While the bodies of transactions, locks and workers hang, raise or are cancelled, no caller gets an undocumented

@@ -16,8 +16,6 @@ from replidict.testing.simulator.simulate import DRIFT
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import put, until, wait_for_leader
 
-pytestmark = pytest.mark.simulated
-
 HANG = 4.0
 
 

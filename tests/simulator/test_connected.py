@@ -28,8 +28,6 @@ from tests.simulator.connected_users import COPIES, User
 from tests.simulator.run_under_faults import check_client_history, new_cluster, simulate
 from tests.simulator.scenarios import leader, put, until, wait_for_leader
 
-pytestmark = pytest.mark.simulated
-
 FAULTS = (
     "kill",
     "power cut",
@@ -74,7 +72,7 @@ def inject(cluster, machine, fault, clients):
     return partial(cluster.network.unblock, directions)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(4))
 def test_a_failover_costs_nothing(seed):
     """Nodes are killed, paused and partitioned, while a majority stays reachable through another node. For connected
@@ -124,7 +122,7 @@ def test_a_failover_costs_nothing(seed):
         assert short_log or not any(watch.losses for watch in watches)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("seed", [2, 8])
 def test_promises_under_all_faults(seed):
     """Under all faults, connected processes get linearizable results, each write is applied once, a lock has one
@@ -187,6 +185,7 @@ def test_a_distant_majority_beats_a_nearby_node_without_a_leader():
         until(cluster, lambda: link.address != nearby.address and link.route() is not None, "it has a leader again")
 
 
+@pytest.mark.slow
 def test_a_stopped_process_costs_little_and_delays_no_write():
     """The node queues a bounded amount for a process that reads nothing. The process catches up when it resumes."""
     with started(log_retain=5) as (cluster, listeners):
@@ -360,6 +359,7 @@ def process_after_failover(cluster, listeners):
     return process, home
 
 
+@pytest.mark.slow
 def test_returning_to_a_restarted_node_costs_nothing():
     """When a restarted node is back, its busy processes return to it, whatever kind of copy they have. No call fails,
     locks are kept, and watches go on."""
@@ -414,6 +414,7 @@ def test_a_process_does_not_return_to_a_bad_node(monkeypatch, flaw):
         assert process.link.connection is connection and process.copy.failure is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["large write", "change of the members"])
 def test_a_return_waits_for_what_it_would_interrupt(monkeypatch, what):
     """A process returns to its original node only after its large write or its membership change has finished."""

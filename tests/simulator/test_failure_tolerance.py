@@ -13,8 +13,6 @@ from tests.simulator.autopilot_scenarios import start
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import leader, put, until, wait_for_leader
 
-pytestmark = pytest.mark.simulated
-
 
 @pytest.fixture
 def five():

@@ -13,8 +13,6 @@ from tests.simulator.member_scenarios import request_change
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import leader, put, until, wait_for_leader
 
-pytestmark = pytest.mark.simulated
-
 NUMBERS = count()
 """The simulator wants each value to be written once."""
 
@@ -101,7 +99,8 @@ def test_a_short_hiccup_moves_nothing():
         assert term(cluster) == before
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(("writers", "slowness", "stays"), [(4, 12, True), (4, 100, False), (1, 12, False)])
 def test_a_commit_of_several_large_writes_may_take_longer_in_proportion(writers, slowness, stays):
     """A somewhat slower leader stays if its commits combine the large writes of several members, because any successor
@@ -117,6 +116,7 @@ def test_a_commit_of_several_large_writes_may_take_longer_in_proportion(writers,
         assert (leader(cluster) is first) == stays
 
 
+@pytest.mark.slow
 def test_a_slow_disk_is_not_excused_by_the_large_commits_that_it_causes(caplog):
     """Under a steady load, a leader whose disk is ten times slower hands over, although its commits are also ten times
     larger.
@@ -134,7 +134,7 @@ def test_a_slow_disk_is_not_excused_by_the_large_commits_that_it_causes(caplog):
     assert "its disk takes" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_equally_slow_members_stay():
     """If the programs on all members are equally busy, leadership doesn't move in ten minutes."""
     with started() as (cluster, machines):
@@ -145,7 +145,7 @@ def test_equally_slow_members_stay():
         assert term(cluster) == before
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_load_that_follows_the_leader_moves_it_seldom():
     """If whichever member leads has a busy program, leadership moves only two to five times in ten minutes."""
     with started() as (cluster, machines):
@@ -170,6 +170,7 @@ def test_the_highest_priority_leads(best):
         assert term(cluster) == before
 
 
+@pytest.mark.slow
 def test_speed_beats_priority():
     """The member with the highest priority hands over while its program is busy, and leads again only
     once it is fast.
@@ -200,6 +201,7 @@ def test_priority_0_beats_speed():
         assert term(cluster) == before
 
 
+@pytest.mark.slow
 def test_a_node_rests_after_a_requested_transfer():
     """After a requested transfer, the member with the highest priority doesn't get leadership back for `REST` seconds,
     and for twice as long after a second request.
@@ -216,7 +218,7 @@ def test_a_node_rests_after_a_requested_transfer():
         until(cluster, lambda: leader(cluster) is preferred, "it leads again")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_preferred_node_that_pauses_again_and_again_seldom_leads():
     """A preferred member that pauses every ten seconds takes over again after its first pause, but leads in only three
     or four of 30 rounds. Each of its pauses as the leader costs an election.

@@ -13,8 +13,6 @@ from tests.simulator.histories import INVARIANTS, Search, run_search, story_afte
 from tests.simulator.mutants.mutant import Replacements
 from tests.simulator.mutants.roster import ROSTER_MUTANTS, old_leaders
 
-pytestmark = pytest.mark.simulated
-
 
 @contextmanager
 def replaced(replacements: Replacements) -> Iterator[None]:
@@ -30,7 +28,7 @@ def run_story(steps: str) -> None:
         pass
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "search",
     [
@@ -50,7 +48,7 @@ def test_histories_never_mix(search: Search) -> None:
     assert not failures
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("name", ROSTER_MUTANTS)
 def test_each_rule_is_needed(name: str) -> None:
     """Each rule has a scenario that passes with the rule, and breaks an invariant without it."""

@@ -151,6 +151,7 @@ KEYED = ["get", "get", "set", "add", "compare_and_set", "delete", "pop"]
 WHOLE = [*KEYED, "update", "clear", "snapshot", "popitem", "len"]
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(st.integers(0, 2**32), st.sampled_from([KEYED, WHOLE]), st.integers(1, 8), st.integers(0, 4))
 def test_executions_are_accepted(seed: int, kinds: list[str], clients: int, values: int) -> None:
@@ -162,7 +163,7 @@ def test_executions_are_accepted(seed: int, kinds: list[str], clients: int, valu
         assert replays(verdict.order)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @settings(max_examples=600)
 @given(st.integers(0, 2**32), st.sampled_from([KEYED, WHOLE]), st.integers(1, 4), st.integers(0, 3), st.integers(0, 3))
 def test_agrees_with_brute_force(seed: int, kinds: list[str], clients: int, values: int, unknown: int) -> None:

@@ -8,7 +8,7 @@ from replidict.testing.simulator.loop import Violation
 from tests.simulator.moves import simulate
 from tests.simulator.mutants.addresses import BY_SEEDS
 
-pytestmark = [pytest.mark.slow, pytest.mark.simulated]
+pytestmark = pytest.mark.slow
 
 SEEDS = 100
 """Within this many seeds, each mutant must be detected. Most take one or two."""
@@ -26,6 +26,7 @@ def test_members_move_under_faults_and_lose_no_write():
     assert not unseen
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", BY_SEEDS)
 def test_the_simulator_finds_a_mutant(name, monkeypatch):
     """If one rule about addresses is removed, the simulator finds a violation within `SEEDS` seeds."""

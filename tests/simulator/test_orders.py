@@ -17,8 +17,6 @@ from replidict.testing.simulator.machine import World
 from replidict.testing.simulator.simulate import _Run
 from tests.support.orders import ERROR, MAX_ATTEMPTS, Aborted, check_orders, fulfil, place
 
-pytestmark = pytest.mark.simulated
-
 ORDERING = 15.0
 """When the last order is placed."""
 
@@ -83,7 +81,8 @@ class Shop:
         assert max(self.bodies.values()) > 1 and any(name.startswith("aborted") for name in self.bodies)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("seed", range(2))
 def test_each_order_is_done_once_or_fails_after_max_attempts(tmp_path, seed):
     """Each order is fulfilled once, or its job fails after `MAX_ATTEMPTS`, although machines are killed, transactions

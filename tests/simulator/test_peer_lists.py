@@ -11,8 +11,6 @@ from replidict.testing.simulator.loop import Violation
 from tests.simulator.mutants.peer_lists import LIST_MUTANTS
 from tests.simulator.peer_lists import new_site, run_seed
 
-pytestmark = pytest.mark.simulated
-
 
 @pytest.mark.slow
 def test_mistakes_are_forgiven() -> None:
@@ -24,6 +22,7 @@ def test_mistakes_are_forgiven() -> None:
             run_seed(site)
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LIST_MUTANTS)
 def test_each_condition_is_needed(name: str) -> None:

@@ -18,8 +18,6 @@ from tests.simulator.repairs import simulate
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import until, wait_for_leader
 
-pytestmark = pytest.mark.simulated
-
 
 @pytest.mark.slow
 def test_repairs_under_faults_lose_no_write():
@@ -30,6 +28,7 @@ def test_repairs_under_faults_lose_no_write():
     assert all(counts[what] for what in ("repairs crashed", "leaders crashed", "snapshots", "acknowledged writes"))
 
 
+@pytest.mark.slow
 def test_a_repair_continues_after_a_crash_at_every_step():
     """A repair completes even if the process crashes before any one of its changes to a file."""
     for step in count(1):

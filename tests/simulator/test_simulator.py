@@ -23,11 +23,10 @@ from tests.simulator.member_scenarios import complete_change, request_change
 from tests.simulator.mutants import STORY_OPTIONS
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import until, wait_for_leader
+from tests.support.tiers import EFFORT
 
-pytestmark = pytest.mark.simulated
-
-SECONDS = float(os.environ.get("REPLIDICT_SIMULATE_SECONDS", "30"))
-"""How long to try random seeds, in seconds of real time. CI uses 60."""
+SECONDS = 60 * EFFORT
+"""How long to try random seeds, in seconds of real time."""
 
 FIRST_SEED = int(os.environ.get("REPLIDICT_FIRST_SEED", "0"))
 """The first of the random seeds."""
@@ -35,6 +34,7 @@ FIRST_SEED = int(os.environ.get("REPLIDICT_FIRST_SEED", "0"))
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.slow
 def test_no_seed_breaks_a_promise(capsys: pytest.CaptureFixture[str]) -> None:
     """All invariants hold for random seeds, while machines crash and pause, disks fail, networks split, clocks drift
     and members change. At least two seeds run: one with faults aimed at critical moments, and one without.
@@ -58,6 +58,7 @@ def test_the_seed_says_whether_members_change_and_faults_are_aimed() -> None:
     assert len({(result.changing, result.aimed) for result in results}) == 4
 
 
+@pytest.mark.slow
 def test_faults_are_aimed_at_each_event(monkeypatch: pytest.MonkeyPatch) -> None:
     """Within 20 seeds, the simulator injects a fault during a snapshot, an election and a membership change."""
     monkeypatch.setattr(aimed_faults, "CHANCE", 1.0)
@@ -79,6 +80,7 @@ def test_the_printed_command_replays_a_run(capsys: pytest.CaptureFixture[str]) -
     assert capsys.readouterr().out.startswith("\n".join(result.trace))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_a_quiet_cluster_answers_everything(nodes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without faults, every write is acknowledged within two seconds, and the first leader leads to the end."""
@@ -117,7 +119,8 @@ def test_a_disk_that_hangs_at_the_start_delays_the_first_step() -> None:
         assert steps[0] >= began + 2.0
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("arguments", ["12, seconds=20", "6, seconds=5, nodes=3, connected=True"])
 def test_a_seed_gives_the_same_run_to_the_byte(arguments: str) -> None:
     """The same seed gives the same trace, even if the process has another hash seed."""
@@ -132,7 +135,7 @@ def test_a_seed_gives_the_same_run_to_the_byte(arguments: str) -> None:
     assert len(runs) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_members_change_while_writes_go_on() -> None:
     """Members are added, removed, and added again with new disks, while writes go on."""
     kinds = ["add a voter", "remove a follower", "remove the leader", "remove and join again"]
@@ -184,12 +187,13 @@ def test_a_change_that_was_made_replaces_one_that_was_not() -> None:
         assert restarted_engine.state.members == committed and old_leader.node.status().entries_deleted == 2
 
 
+@pytest.mark.slow
 def test_another_seed_gives_another_run() -> None:
     """Two seeds give different runs."""
     assert simulate(1, seconds=5).digest != simulate(2, seconds=5).digest
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_failing_seed_replays_exactly() -> None:
     """The same seed violates the same invariant at the same step, with the same trace."""
     runs = (simulate(seed, changing=False, without="vote-for-complete-logs-only") for seed in range(25))
@@ -199,6 +203,7 @@ def test_a_failing_seed_replays_exactly() -> None:
     assert (first.digest, first.trace) == (second.digest, second.trace)
 
 
+@pytest.mark.slow
 def test_a_failure_is_shown_with_its_seed(capsys: pytest.CaptureFixture[str]) -> None:
     """`python -m tests.simulator` prints the seed, the violated invariant and the last steps, and exits with status 1.
     A run without violations exits with status 0.

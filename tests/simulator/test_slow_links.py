@@ -20,8 +20,6 @@ from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import put, until
 from tests.simulator.slow_link_scenarios import Programs
 
-pytestmark = pytest.mark.simulated
-
 
 @pytest.fixture
 def cluster():
@@ -42,6 +40,7 @@ def test_the_round_trip_follows_the_link(cluster):
     assert leader.node.round_trips().keys() == trips.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "limit"), [("bandwidth", 4000), ("mtu", 1400)])
 def test_a_slow_link_is_remembered_after_its_programs_have_left(cluster, monkeypatch, fault, limit):
     """The leader remembers that a link was slow for large messages, although heartbeats cross it promptly and the round
@@ -105,6 +104,7 @@ def test_a_program_that_only_reads_leaves_a_slow_link(cluster, query):
     assert program.link.address != node
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "size"), [(3, 400_000), (4000, 10)])
 def test_long_scans_in_a_row_do_not_start_over(cluster, count, size):

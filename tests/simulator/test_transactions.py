@@ -17,8 +17,6 @@ from tests.simulator.bank import simulate_bank
 from tests.support.history import Operation
 from tests.support.linearizability import check
 
-pytestmark = pytest.mark.simulated
-
 
 def test_transactions_hold_under_faults() -> None:
     """Whatever crashes, failing disks, partitions and pauses occur, no node's state breaks a rule, and the results that
@@ -70,6 +68,7 @@ MUTANTS: dict[str, tuple[Any, str, Any]] = {
 }
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_mutant_is_found(mutant: str) -> None:

@@ -47,6 +47,7 @@ def test_the_ballast_follows_the_size_of_the_dict(tmp_path):
         assert disk_space.ballast_size(tmp_path) == RESERVE
 
 
+@pytest.mark.slow
 @needs_root
 def test_releasing_the_ballast_leaves_nothing_for_other_programs(tmp_path):
     """If the ballast is released on a full disk, it can be allocated again at its previous size, and no larger.
@@ -60,6 +61,7 @@ def test_releasing_the_ballast_leaves_nothing_for_other_programs(tmp_path):
         assert disk_space.resize_ballast(disk, 2 * disk_space.BALLAST_STEP) == disk_space.BALLAST_STEP
 
 
+@pytest.mark.slow
 @needs_root
 @pytest.mark.parametrize("durability", ["fsync", "process"])
 def test_another_program_takes_every_free_byte_again_and_again(tmp_path, durability):
@@ -91,6 +93,7 @@ def test_another_program_takes_every_free_byte_again_and_again(tmp_path, durabil
             d["new"] = bytes(4_000_000)
 
 
+@pytest.mark.slow
 @needs_root
 @pytest.mark.parametrize("ttl", [None, 3600])
 def test_clearing_on_a_full_disk_takes_many_short_steps(tmp_path, monkeypatch, ttl):
@@ -126,6 +129,7 @@ def test_clearing_on_a_full_disk_takes_many_short_steps(tmp_path, monkeypatch, t
         assert max(deleted) <= 5 * BATCH_ROWS < keys / 5
 
 
+@pytest.mark.slow
 @needs_root
 def test_deletes_need_no_new_space_if_root_has_filled_the_disk(tmp_path, monkeypatch):
     """Deletes succeed on a full disk even if root takes the space that the ballast releases. Some of the values are

@@ -76,7 +76,8 @@ def size_of(file: Path) -> int:
     return len(current_wal_bytes(file.read_bytes())) if file.name == WAL else file.stat().st_size
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.usefixtures("cached_checksums")
 @pytest.mark.parametrize("name", [FILE_NAME, WAL])
 def test_a_flipped_bit_is_never_data_lost(victim: tuple[Path, tuple[Any, ...]], tmp_path: Path, name: str) -> None:
@@ -203,6 +204,7 @@ def fill_up(filler: Path) -> None:
         filler.write_bytes(bytes(4 << 20))
 
 
+@pytest.mark.slow
 def test_a_full_disk_can_be_emptied(small_disk: Path) -> None:
     """A node refuses values while its disk still has some room. When other files take the rest, the node can still be
     read, opened again, and emptied (guarantee: Fail-stop)."""
@@ -253,6 +255,7 @@ def test_a_delete_does_not_wait_for_room(tmp_path: Path, monkeypatch: pytest.Mon
             d.set("b", 1, timeout=0.1)
 
 
+@pytest.mark.slow
 def test_a_write_ahead_log_that_can_not_be_copied_goes_on(small_disk: Path) -> None:
     """If a full disk prevents a checkpoint, the node reads the changes from the write-ahead log."""
     node = Rig(small_disk / "n")

@@ -1,7 +1,7 @@
 """Whichever of a member's files is damaged, the member is intact, or is repaired. Without healthy peers, it refuses to
 start instead (guarantee: Fail-stop).
 
-`REPLIDICT_DAMAGE_SEEDS` sets how often each kind of damage is done to each file. If it is above 1, every damage that
+`--effort` sets how often each kind of damage is done to each file. If it is above 1, every damage that
 is noticed is also repaired, instead of one for each kind of finding.
 """
 
@@ -29,8 +29,9 @@ from tests.support.command import directory_state, inspect
 from tests.support.repairs import wait_for_voters
 from tests.support.storage import FRAME, WAL, current_wal_bytes, directory_in_memory, open_rig
 from tests.support.syncs import around_syncs
+from tests.support.tiers import EFFORT
 
-SEEDS = int(os.environ.get("REPLIDICT_DAMAGE_SEEDS", "1"))
+pytestmark = pytest.mark.slow
 
 Files = dict[str, bytes]
 """The content of each file in a directory, by its relative path."""
@@ -139,7 +140,7 @@ def damaged_versions(name: str, data: bytes) -> Iterator[tuple[str, bytes | None
     # Aim at the bytes that mean something.
     used = current_wal_bytes(data) if name == WAL else data
     offsets = [offset for offset, byte in enumerate(used) if byte] or [0]
-    for seed in range(SEEDS * (5 if name in (FILE_NAME, WAL) else 1)):
+    for seed in range(EFFORT * (5 if name in (FILE_NAME, WAL) else 1)):
         rng = random.Random(seed)
         offset = rng.choice(offsets)
         yield f"truncated at {offset}", data[:offset]
@@ -167,7 +168,7 @@ def as_if_torn(wal: bytes, damaged: bytes | None) -> bytes | None:
     return wal[:end].ljust(len(wal), b"\0")
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.usefixtures("cached_checksums")
 @pytest.mark.parametrize("ending", ["close", "kill", "power cut"])
 def test_a_damaged_member_is_intact_or_repaired(member: Member, ending: str) -> None:
@@ -194,7 +195,7 @@ def test_a_damaged_member_is_intact_or_repaired(member: Member, ending: str) -> 
             except StorageError as error:
                 needed.add(name)
                 finding = re.sub(r"\d+", "", str(error))
-                if SEEDS > 1 or finding not in findings:
+                if EFFORT > 1 or finding not in findings:
                     findings.add(finding)
                     member.check_repair(damaged)
     assert not unnoticed, "\n".join(unnoticed)

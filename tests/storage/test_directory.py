@@ -37,6 +37,7 @@ def leader(path: Path) -> Iterator[tuple[Dict, Callable[[], Dict]]]:
         yield d, lambda: ReplicatedDict(path / "b", address=joining_address, join=leader_address, timeout=TIMEOUT)
 
 
+@pytest.mark.slow
 def test_a_removed_lock_lets_nobody_in(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """If somebody removes `lock`, no second process can use the directory, and the node creates the file again."""
     with ReplicatedDict[str, int](tmp_path / "d") as d:
@@ -50,6 +51,7 @@ def test_a_removed_lock_lets_nobody_in(tmp_path: Path, caplog: pytest.LogCapture
         d["k"] = 1  # the node still works
 
 
+@pytest.mark.slow
 def test_a_lock_taken_over_stops_the_node(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """If `lock` was removed, and a process of an older release has created it again, the node stops before both write.
     The error says that two processes use the directory, so nobody suspects the disk."""
@@ -84,6 +86,7 @@ def test_a_lock_without_its_name_is_not_taken(tmp_path: Path, monkeypatch: pytes
             real(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
+@pytest.mark.slow
 def test_files_are_private(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     """Only its user can read a node's files, even if others can read the directory, whose mode doesn't change."""
     request.addfinalizer(partial(os.umask, os.umask(0o022)))

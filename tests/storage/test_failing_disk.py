@@ -373,6 +373,7 @@ def test_a_frame_header_that_is_torn_is_no_commit(tmp_path):
     assert check_wal(tmp_path / FILE_NAME) is not None
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX locks")
 def test_a_node_keeps_its_locks_if_its_files_are_read(tmp_path):
     """A node keeps its SQLite locks even if its own process opens and closes its files, which drops POSIX locks. So
@@ -482,6 +483,7 @@ def test_the_entries_before_a_zeroed_page_are_saved(tmp_path):
     assert restore_as_advised(killed).items() >= ORDERS.items()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 1, 50])
 def test_the_history_is_saved_if_nothing_is_left_of_the_database(tmp_path, size):
     """If the database file is truncated so far that SQLite takes it for a new one, the dict is restored from the node's

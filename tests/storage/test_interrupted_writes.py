@@ -161,7 +161,8 @@ def content_after_restart(path: Path) -> dict[Any, Any]:
         return rig.content()
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.usefixtures("cached_checksums")
 @pytest.mark.parametrize("kind", ERRORS)
 def test_an_error_at_any_statement(base: Path, kind: str) -> None:
@@ -215,7 +216,7 @@ def test_a_failed_step_takes_nothing_from_what_has_gathered(base: Path) -> None:
     assert content_after_restart(path) == {f"k{number}": number for number in range(20)}
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.usefixtures("cached_checksums")
 @pytest.mark.parametrize("kind", ERRORS)
 def test_an_error_at_any_statement_of_an_install(base: Path, kind: str) -> None:

@@ -39,6 +39,7 @@ from tests.support.storage import (
     what_inspect_says,
     whole_or_error,
 )
+from tests.support.tiers import EFFORT
 
 
 def filled_node(path, keys=LARGE_KEYS, level=JOURNAL_LEVEL):
@@ -104,7 +105,8 @@ def random_operation(rng):
     return rng.choices(*zip(*weighted, strict=True))[0]
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("seed", range(8))
 def test_every_reader_sees_the_latest_rows(monkeypatch, seed):
     """After random writes, restarts, snapshots and the scrubber all agree with the state in memory, however much of the
@@ -171,6 +173,7 @@ def in_mid_merge():
         yield root / "crashed", expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "finding"),
     [
@@ -198,7 +201,7 @@ def test_every_reader_notices_a_damaged_journal(tmp_path, in_mid_merge, statemen
     assert finding in whole_or_error(path, expected)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_flipped_bit_in_mid_merge_is_harmless_or_noticed(in_mid_merge):
     """If a bit is flipped in a database with a half-merged journal, the node is refused or has all its data. The flips
     hit both journal records and state rows.
@@ -207,7 +210,7 @@ def test_a_flipped_bit_in_mid_merge_is_harmless_or_noticed(in_mid_merge):
     size = (crashed / FILE_NAME).stat().st_size
     assert whole_or_error(copy_node_files(crashed, crashed.with_name("copy")), expected) == "whole"
     verdicts = []
-    for offset in range(5000, size, size // (30 * int(os.environ.get("REPLIDICT_DAMAGE_SEEDS", "1")))):
+    for offset in range(5000, size, size // (30 * EFFORT)):
         path = copy_node_files(crashed, crashed.with_name("copy"))
         flip_bit(path / FILE_NAME, offset, offset % 8)
         verdicts.append(whole_or_error(path, expected))  # fails the test if data is lost unnoticed
@@ -231,6 +234,7 @@ def test_a_journal_that_was_loaded_takes_little_memory(tmp_path, in_mid_merge):
         assert used / node.store.journal.rows - sys.getsizeof(value) < 65
 
 
+@pytest.mark.slow
 def test_a_start_after_a_crash_reads_the_log_and_the_journal_once(tmp_path):
     """A start after a crash loads the Raft log and the journal once, and uses that for both checking and running."""
     with ReplicatedDict(tmp_path / "running") as d:
@@ -257,6 +261,7 @@ def use_the_journal(d):
     return node.store.journal
 
 
+@pytest.mark.slow
 def test_a_node_backs_up_and_merges_its_journal(tmp_path):
     """A backup has the whole dict and no journal table. Once the journal is due for a merge, the node merges it without
     further writes.
@@ -269,6 +274,7 @@ def test_a_node_backs_up_and_merges_its_journal(tmp_path):
         wait_until(lambda: not row_journal.rows, "the journal is merged")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="only root may mount a small disk")
 def test_deleting_frees_a_full_disk_that_has_a_journal(tmp_path):
     """If the disk is too full to merge the journal, the node keeps running, and loses nothing when it is closed. After
@@ -310,6 +316,7 @@ def test_merging_on_a_small_disk_deletes_no_other_files(tmp_path, monkeypatch):
         assert not node.store.journal.rows and max(lacking) < -MARGIN
 
 
+@pytest.mark.slow
 def test_a_node_that_is_short_of_memory_merges_its_journal(tmp_path, monkeypatch):
     """A node that is short of memory merges its journal and stops using it, because the journal is held
     in memory too.

@@ -163,7 +163,8 @@ def test_what_looks_like_a_value_is_not_taken_for_one(tmp_path: Path) -> None:
         assert not inconsistent_rows(restarted)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("seed", range(5))
 def test_the_file_has_exactly_the_rows_that_are_needed(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest

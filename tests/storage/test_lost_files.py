@@ -70,6 +70,7 @@ def test_the_very_next_write_is_refused_and_the_data_can_be_saved(tmp_path, loss
     assert {each.name for each in tmp_path.iterdir()} <= {"d", "old", "backup", "new"}  # nothing else was created
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("loss", "left_at"), [("log deleted", "d"), ("directory renamed", "old")])
 def test_a_database_that_still_exists_is_complete(tmp_path, caplog, loss, left_at):
     """Even an idle node notices the loss, and then moves what was only in the write-ahead log to the database."""
@@ -95,6 +96,7 @@ def test_a_backup_may_be_the_first_to_notice(tmp_path):
     assert restored(tmp_path / "second", tmp_path / "new") == {"k": 1}
 
 
+@pytest.mark.slow
 def test_it_is_alive_but_not_ready(tmp_path):
     """A node whose directory was deleted passes `/healthz`, fails `/readyz` and still serves reads. A liveness probe
     must not get it killed, because its memory may hold the last copy.
@@ -168,6 +170,7 @@ def test_those_who_wait_for_changes_are_told_the_cause(tmp_path, kind, caplog):
         wait_until(lambda: "on_change() has stopped listening" in caplog.text, "the listener says so")
 
 
+@pytest.mark.slow
 def test_an_attached_process_is_told_the_cause(tmp_path):
     """If the node's database is deleted, a linearizable read in an attached process raises `StorageError` instead of
     timing out. Plain reads still work.

@@ -82,7 +82,7 @@ def test_a_busy_program_keeps_its_node(tmp_path: Path) -> None:
             assert scrub.next_deadline() - began > took / (2 * scrubber.SHARE)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("seed", range(12))
 def test_what_changes_meanwhile_is_no_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     """The scrubber reports no damage while keys, sessions and leases change and the state table is being written."""
@@ -190,6 +190,7 @@ def test_a_page_that_the_disk_has_changed_is_found(tmp_path: Path) -> None:
             scrub.whole_pass()
 
 
+@pytest.mark.slow
 def test_a_running_node_finds_a_changed_row(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the file of a running node is changed by hand, with a correct checksum, the node stops with an error that says
     why, and can't be opened again. `status` reports the scrubber's progress."""
@@ -211,6 +212,7 @@ def test_a_running_node_finds_a_changed_row(tmp_path: Path, monkeypatch: pytest.
         ReplicatedDict(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_prefix", [False, True])
 def test_what_was_deleted_is_given_back(tmp_path: Path, by_prefix: bool) -> None:
     """When most keys have been deleted, the file shrinks in small steps until it is less than twice as large as its
@@ -277,6 +279,7 @@ def test_leftover_rows_are_deleted_oldest_first(tmp_path: Path) -> None:
         assert left == (first + DELETE_AT_ONCE, last)
 
 
+@pytest.mark.slow
 def test_slow_shrinking_gets_more_time(tmp_path: Path) -> None:
     """Under write load, shrinking takes a hundredth of the node's time. Once it has gone on for seven minutes, it takes
     a tenth. How long the node has been running makes no difference."""
@@ -344,6 +347,7 @@ def test_a_slow_check_is_repeated_less_often(tmp_path, monkeypatch, took, interv
         assert shrinker.next_deadline() == pytest.approx(began + interval)
 
 
+@pytest.mark.slow
 def test_what_writes_need_is_not_given_back(tmp_path: Path) -> None:
     """While values are overwritten again and again, the file doesn't keep shrinking and growing."""
     with open_rig(tmp_path) as node:

@@ -100,6 +100,7 @@ def test_the_settings_of_sqlite_are_in_force(tmp_path: Path) -> None:
             assert node.connection.execute(f"PRAGMA {name}").fetchone() == (value,), name
 
 
+@pytest.mark.slow
 def test_a_large_transaction_leaves_no_long_write_ahead_log(tmp_path: Path) -> None:
     """After a large transaction, such as the installation of a snapshot, the write-ahead log soon shrinks again."""
     limit = log_bytes(4096)
@@ -213,6 +214,7 @@ def test_a_restart_replays_a_short_tail(tmp_path: Path) -> None:
         assert restarted.content() == expected
 
 
+@pytest.mark.slow
 def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
     """Changes all over a large dict are written to its table a few pages at a time, so no write waits for hundreds of
     them, nor for a checkpoint of many. A restart still has few entries to replay."""
@@ -372,6 +374,7 @@ def test_a_small_dict_is_written_as_a_whole(tmp_path: Path, keys: int, size: int
         assert entries_stored >= entries_written - 1 and entries_written * 5 * size > min(keys * size, GATHER_BYTES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_once", [1, 20])
 def test_a_write_waits_for_few_large_values(tmp_path: Path, at_once: int) -> None:
     """Large values are written to the table about as fast as they arrive, so no write waits for many of them, and few
@@ -388,7 +391,8 @@ def test_a_write_waits_for_few_large_values(tmp_path: Path, at_once: int) -> Non
         assert node.store.applied.index > 50, "enough has gathered"
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("log_retain", [0, 1000])
 def test_file_and_log_do_not_grow_with_writes(tmp_path: Path, log_retain: int) -> None:
     """After 50,000 writes to ten keys, the file and the log are no larger than what has to be kept."""
@@ -444,6 +448,7 @@ def test_compaction_keeps_what_is_still_wanted(tmp_path: Path) -> None:
         assert node.log.start.index == node.store.applied.index
 
 
+@pytest.mark.slow
 def test_compaction_goes_in_steps(tmp_path: Path) -> None:
     """One commit deletes a limited number of log entries, however many there are to delete."""
     with open_rig(tmp_path, log_retain=10**6) as node:
@@ -587,6 +592,7 @@ print((most() - before) // 1024)
 """
 
 
+@pytest.mark.slow
 @needs_linux("the peak memory in /proc")
 def test_an_install_takes_no_memory_for_what_it_replaces(tmp_path: Path) -> None:
     """A snapshot is copied from file to file, because a node that already has one dict in memory may have no room for

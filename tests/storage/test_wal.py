@@ -294,6 +294,7 @@ def test_a_torn_mark_says_what_was_noted_before(tmp_path: Path) -> None:
             assert mark.verify(0, None, 0, 0) is None
 
 
+@pytest.mark.slow
 def test_the_mark_never_says_more_than_what_is_synced(tmp_path: Path) -> None:
     """At any time, whatever has been truncated, voted or installed, a node's database passes the check against its own
     mark, even if a power cut leaves an older mark (rule 1)."""

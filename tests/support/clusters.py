@@ -1,20 +1,15 @@
-"""Clusters for tests: several nodes in this process, on free loopback ports.
-
-`REPLIDICT_TEST_MODE=secret` (or `tls`) protects the connections of all clusters, unless a test chooses a mode itself.
-"""
+"""Clusters for tests: several nodes in this process, on free loopback ports."""
 
 from __future__ import annotations
 
-import atexit
 import os
 import pickle
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
@@ -29,35 +24,23 @@ from replidict.security import Mode, security_for
 from replidict.testing.cluster import free_addresses as free_addresses
 from replidict.transport.tcp_transport import TcpTransport
 from tests.support.internals import copy_of
-from tests.support.wire import SECRET, Certificates
+from tests.support.wire import Certificates
 
 Dict = ReplicatedDict[Any, Any]
-
-
-@lru_cache(1)
-def credentials() -> dict[str, Any]:
-    """Return the arguments that protect a cluster as `REPLIDICT_TEST_MODE` says."""
-    mode = os.environ.get("REPLIDICT_TEST_MODE", "plain")
-    if mode == "tls":
-        folder = TemporaryDirectory()
-        atexit.register(folder.cleanup)
-        return {"tls": Certificates(Path(folder.name)).good}
-    assert mode in ("plain", "secret"), f"REPLIDICT_TEST_MODE={mode}"
-    return {"secret": SECRET} if mode == "secret" else {}
 
 
 KINDS = ["own", *(f"{kind}{copy}" for kind in ("attached", "connected") for copy in ("", "-part", "-none"))]
 """How a dict reaches its node, and what it copies."""
 
-MAIN_KINDS = ["own", "attached", "connected", "connected-part", "connected-none"]
-"""Each way to reach a node and each kind of copy, but not every combination. Attached and connected dicts share the
-code of their copies."""
-
-KINDS_BY_SPEED = [
-    kind if kind in ("own", "connected-part") else pytest.param(kind, marks=pytest.mark.slow) for kind in MAIN_KINDS
+MAIN_KINDS = [
+    pytest.param("own"),
+    pytest.param("attached", marks=pytest.mark.exhaustive),
+    pytest.param("connected", marks=pytest.mark.exhaustive),
+    pytest.param("connected-part"),
+    pytest.param("connected-none", marks=pytest.mark.exhaustive),
 ]
-"""The parameters of a fixture whose tests expect the same of every kind of dict. `make test` runs the two that have
-least in common, and `make test-slow` the others. Tests of what can differ, such as closing, use `KINDS`."""
+"""The cases of a test that expects the same of every kind of dict: each way to reach a node, and each kind of copy. The
+unmarked two have least in common. Tests of what can differ, such as closing, use `KINDS`."""
 
 HALF_OF_THE_KEYS = list("acegikmoqsuwy")
 """The prefixes of a partial copy, so that most tests use both keys that are copied and keys that are not."""
@@ -75,7 +58,7 @@ def opener(path: Path, kind: str, **arguments: Any) -> Iterator[Opener]:
     if kind == "own":
         yield partial(ReplicatedDict, path, **arguments)
         return
-    network = {"address": free_addresses(1)[0], **credentials()} if kind.startswith("connected") else {}
+    network = {"address": free_addresses(1)[0]} if kind.startswith("connected") else {}
     with ReplicatedDict(path, **network, **arguments) as node:
         yield opener_for(node, path, kind, **arguments)
 
@@ -85,7 +68,7 @@ def opener_for(node: Dict, path: Path, kind: str, **arguments: Any) -> Opener:
     kind, _, copied = kind.partition("-")
     arguments["copy"] = {"": True, "part": HALF_OF_THE_KEYS, "none": False}[copied]
     if kind == "connected":
-        return partial(ReplicatedDict.connect, node.status().address, **arguments, **credentials())
+        return partial(ReplicatedDict.connect, node.status().address, **arguments)
     let_attach(node)
     if node.status().address is None:
         return partial(ReplicatedDict, path, share=True, **arguments)
@@ -151,8 +134,6 @@ def open_member(root: Path, addresses: list[str], number: int, **arguments: Any)
     """Open node `number` of a cluster that all these addresses found."""
     address = addresses[number]
     peers = [each for each in addresses if each != address]
-    if not {"secret", "tls", "insecure"} & arguments.keys():
-        arguments |= credentials()
     return ReplicatedDict(root / f"n{number}", address=address, peers=peers, **arguments)
 
 

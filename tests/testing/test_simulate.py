@@ -16,8 +16,6 @@ from replidict import Archive, NotCommitted, OutcomeUnknown, ReplicatedDict, Rep
 from replidict.testing import FAULTS, SimulationFailed, simulate
 from tests.testing.simulated_programs import RIGHT, Counting, LockOfAdd, count, in_one_command, read_and_write
 
-pytestmark = pytest.mark.simulated
-
 SEEDS = range(20)
 """Each faulty program fails with at least one of these."""
 
@@ -38,6 +36,7 @@ async def fails(error: Exception) -> None:
     raise error
 
 
+@pytest.mark.slow
 def test_a_lost_update_is_found_and_replayed() -> None:
     """`simulate` finds the lost update in a program that reads a counter and then writes it. The same seed reproduces
     the failure with the same trace."""
@@ -50,7 +49,8 @@ def test_a_lost_update_is_found_and_replayed() -> None:
     assert replayed.value.trace == failure.trace
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("name", RIGHT)
 def test_correct_programs_pass(name: str) -> None:
     """`simulate` reports no failure for correct programs: counters that use one command, a transaction or a comparison
@@ -91,6 +91,7 @@ print(result.digest, sorted(result.faults.items()))
 """
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_run() -> None:
     """The same seed gives the same trace in another process with another hash seed, including the pauses of a candidate
     whose work fails."""
@@ -104,6 +105,7 @@ def test_a_seed_gives_the_same_run() -> None:
     assert len(runs.pop()) > 40
 
 
+@pytest.mark.slow
 def test_it_runs_on_every_node_and_again_after_a_crash() -> None:
     """Each machine runs the program with its own number. After a crash the old run is gone, and a new one begins."""
     runs: list[int] = []
@@ -125,6 +127,7 @@ def test_it_runs_on_every_node_and_again_after_a_crash() -> None:
     assert alive == set()
 
 
+@pytest.mark.slow
 def test_a_paused_program_stands_still() -> None:
     """While its machine is paused, a program does nothing. Afterwards it sees that time has passed."""
     gaps: list[float] = []
@@ -142,6 +145,7 @@ def test_a_paused_program_stands_still() -> None:
     assert min(gaps) > 0.09
 
 
+@pytest.mark.slow
 def test_without_faults_nothing_goes_wrong() -> None:
     """With `faults=()`, each node runs the program once, to its end, and `check` gets equal dicts. Leases and watches
     work in simulated time."""
@@ -308,7 +312,7 @@ def test_an_assertion_fails_the_run_although_its_task_is_kept(restarts: bool) ->
     assert len(failures) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_calls_fail_in_time_during_a_partition() -> None:
     """While the network is partitioned, calls raise `NotCommitted` and `OutcomeUnknown` within their timeouts, in
     simulated time."""

@@ -275,7 +275,7 @@ def test_a_node_process_gets_all_secrets(tmp_path):
         Client(address, security=WITH_SECRET, timeout=60).close()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_three_rolling_restarts_change_the_secret(tmp_path):
     """Three rolling restarts change the secret: from OLD to [OLD, NEW], [NEW, OLD] and NEW. A program that writes all
     the time gets no error, a program with a token stays connected, and the old secret is refused in the end.

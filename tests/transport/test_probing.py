@@ -65,6 +65,7 @@ def dialer(port: int) -> Callable[[], socket.socket]:
     return lambda: sockets.dial((socket.AF_INET, ("127.0.0.1", port)), 10.0)
 
 
+@pytest.mark.slow
 def test_all_addresses_of_a_name_must_refuse(monkeypatch: pytest.MonkeyPatch) -> None:
     """If a name has several addresses, all must refuse, except those whose address family this machine doesn't
     support."""

@@ -416,6 +416,7 @@ def one_event(host: Host, rng: random.Random) -> None:
         listener._on_event(fd, mask)
 
 
+@pytest.mark.slow
 def test_simultaneous_calls_settle(net: Net) -> None:
     """If two nodes connect to each other at the same time, they end up with one connection, in whatever order things
     happen, and it is reported to each engine once."""

@@ -76,6 +76,7 @@ def many_descriptors():
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "source", "silent", "slowness"),
     [
@@ -132,6 +133,7 @@ def test_hosts_of_ipv6_are_networks() -> None:
     assert admission._host("::ffff:10.0.0.1") == "10.0.0.1"
 
 
+@pytest.mark.slow
 def test_a_member_that_comes_and_goes(net: Net, caplog: pytest.LogCaptureFixture) -> None:
     """A member that connects and disconnects again and again causes a few log lines, and then only a count."""
     caplog.set_level(logging.INFO)

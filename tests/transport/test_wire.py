@@ -102,7 +102,7 @@ def test_hkdf_is_rfc_5869() -> None:
 # -- the handshake ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("mode", MODES)
 @given(seed=st.integers(0, 2**32))
 @slow
@@ -415,7 +415,7 @@ def test_malformed_messages(body: bytes) -> None:
     assert (fresh.code, fresh.opened) == ("protocol", 0)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("mode", MODES)
 @given(seed=st.integers(0, 2**32))
 @settings(slow, max_examples=150)

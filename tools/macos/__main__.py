@@ -1,4 +1,4 @@
-"""Runs a command on an emulated macOS: `python -m tools.macos make test-quick`.
+"""Runs a command on an emulated macOS: `python -m tools.macos make test`.
 
 Every Python process of the command loads `sitecustomize.py` from this folder, which says what is emulated.
 """

@@ -44,7 +44,6 @@ TESTS = [
     "--ignore=tests/storage/archive", "--ignore=tests/local_copy/test_first_reads.py",
     "--ignore=tests/simulator/test_histories.py", "--ignore=tests/simulator/test_discovery.py",
     "-k", "not finds_a_mutant and not mutant_is_found and not is_needed and not no_seed_breaks",
-    "-m", "simulated or not slow",
 ]  # fmt: skip
 
 STATE = PACKAGE.parent / ".mutation"

@@ -1,4 +1,4 @@
-"""Three real processes share a schedule, and are killed. For a longer run, set `REPLIDICT_SCHEDULE_KILLS=100`."""
+"""Three real processes share a schedule, and are killed."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ import pytest
 
 from tests.support.clusters import wait_until
 from tests.support.processes import processes, start_all
+from tests.support.tiers import EFFORT
 
 pytestmark = pytest.mark.slow
 
-KILLS = int(os.environ.get("REPLIDICT_SCHEDULE_KILLS", "2"))
+KILLS = 2 * EFFORT
 MODULE = "tests.support.schedules"
 
 
+@pytest.mark.exhaustive
 def test_kills_put_no_time_twice_and_lose_none(tmp_path):
     """A schedule puts exactly one job for each minute, although a node is killed just as a job is due. The kills hit
     the leader and a follower in turn."""

@@ -7,7 +7,8 @@ from kombu import pools
 
 from replidict import ReplicatedDict
 from replidict.contrib.opened import close_all
-from tests.support.clusters import QUICK, SECRET, free_addresses
+from tests.support.clusters import QUICK, free_addresses
+from tests.support.wire import SECRET
 
 
 @pytest.fixture

@@ -1,11 +1,10 @@
 """Real workers on three nodes, of which the leader, a worker or the majority is killed.
 
-`REPLIDICT_CELERY_OUTAGE=60` keeps the majority down for at least that many seconds.
+`--effort=60` keeps the majority down for at least that many seconds.
 """
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 
@@ -15,10 +14,11 @@ from celery import chord
 from tests.contrib.celery.shop import TIMEOUT, kill, shop_at
 from tests.support.clusters import wait_until
 from tests.support.processes import leader, processes, start_all
+from tests.support.tiers import EFFORT
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs fork")]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.skipif(sys.platform == "win32", reason="needs fork")]
 
-OUTAGE = float(os.environ.get("REPLIDICT_CELERY_OUTAGE", "0"))
+OUTAGE = EFFORT if EFFORT > 1 else 0
 
 
 @pytest.fixture

@@ -10,6 +10,7 @@ from tests.contrib.celery.shop import shop_at
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(
     ("version", "handling", "options", "state"),
     [

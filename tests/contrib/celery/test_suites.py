@@ -16,7 +16,7 @@ from tests.contrib.foreign_suites import folder_with_tests_of
 from tests.support.namespaces import IN_NAMESPACES, skip_without_namespaces
 from tests.support.serving import ROOT
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 CHOSEN = (
     "test_nested_chain_group or chord_counting or test_nested_chord_group or replaced_nested_chord or add_to_chord or "

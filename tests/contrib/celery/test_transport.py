@@ -487,6 +487,7 @@ def test_all_attempts_to_send_share_the_time_of_two(url, monkeypatch, backend):
         app.send_task("note")
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("backend", [None, "rpc://"])
 @pytest.mark.parametrize("error", [NotCommitted, OutcomeUnknown])
 def test_only_one_sender_waits_for_a_known_outage_to_end(node, url, monkeypatch, backend, error):

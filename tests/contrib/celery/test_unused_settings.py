@@ -12,6 +12,7 @@ from tests.contrib.celery.shop import app_for
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(
     ("settings", "names"),
     [

@@ -36,6 +36,7 @@ def run_a_bit_of_everything(shop):
     assert shop.runs == dict.fromkeys("12345", 1)
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("option", ["--pool=threads", "--pool=solo", "--pool=gevent", "--max-tasks-per-child=1"])
 def test_each_pool_works_with_a_token(node, token_url, tmp_path, option):
     """A worker with a token runs chords, groups and retries with each kind of pool. It warns once that it can't set the
@@ -52,6 +53,7 @@ def test_each_pool_works_with_a_token(node, token_url, tmp_path, option):
     assert "replidict ignores" not in (tmp_path / "a.log").read_text()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("max_feature_level", [EARLIER_LEVELS[PREVIOUS]])
 def test_workers_of_two_releases_work_together(token_url, tmp_path):
     """Workers of the previous release and of this one share a queue, send each other tasks, and finish each other's
@@ -81,6 +83,7 @@ def test_workers_of_two_releases_work_together(token_url, tmp_path):
             assert result.get(TIMEOUT) == 3
 
 
+@pytest.mark.exhaustive
 def test_one_machine_needs_no_server(tmp_path):
     """With a directory in the URL, the app and its worker share a dict without a server. A warm shutdown finishes and
     acknowledges the running task."""
@@ -97,6 +100,7 @@ def test_one_machine_needs_no_server(tmp_path):
     wait_until(lambda: left_nothing_behind(tmp_path / "dict"), "the node has ended")
 
 
+@pytest.mark.exhaustive
 def test_control_and_costs(node, url, tmp_path):
     """With a real worker, purging, priorities, expiry, revoking and `add_consumer` work. A single task costs at most
     five log entries, and oversized results fail with an error that names the limit."""
@@ -135,6 +139,7 @@ def test_control_and_costs(node, url, tmp_path):
                 canvas.delay().get(TIMEOUT)
 
 
+@pytest.mark.exhaustive
 def test_a_later_worker_learns_of_revocations(url, tmp_path):
     """A worker that starts later learns from the others which tasks are revoked. With `worker_disable_prefetch`, it
     also gets the task that the busy worker has left in the queue."""
@@ -153,6 +158,7 @@ def test_a_later_worker_learns_of_revocations(url, tmp_path):
         assert result.get(TIMEOUT) == "next"
 
 
+@pytest.mark.exhaustive
 def test_flower_lists_tasks(node, token_url, tmp_path, monkeypatch):
     """Flower lists a finished task, which it learns of from the worker's events."""
     monkeypatch.setenv("FLOWER_UNAUTHENTICATED_API", "true")
@@ -170,6 +176,7 @@ def test_flower_lists_tasks(node, token_url, tmp_path, monkeypatch):
         wait_until(is_listed, "Flower lists the task")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("node", [MAX_DICT_BYTES], indirect=True)
 def test_a_worker_starts_on_a_full_dict(node, url, tmp_path):
     """A worker starts even if the dict is completely full, and drains the backlog that has filled it."""

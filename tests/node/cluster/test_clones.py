@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from replidict import ReplicatedDict, StorageError
-from tests.support.clusters import STEADY, cluster, credentials, free_addresses, standing_still, wait_until
+from tests.support.clusters import STEADY, cluster, free_addresses, standing_still, wait_until
 
 
 @pytest.mark.parametrize("of_leader", [True, False])
@@ -26,7 +26,7 @@ def test_a_clone_stops_for_good_and_the_cluster_goes_on(tmp_path, of_leader):
         term = original.status().term
         with standing_still(original):
             shutil.copytree(tmp_path / f"n{number}", tmp_path / "clone")
-        arguments = {"address": max(addresses), "listen": free_addresses(1)[0], **credentials()}
+        arguments = {"address": max(addresses), "listen": free_addresses(1)[0]}
         with ReplicatedDict(tmp_path / "clone", **arguments) as clone:
             while clone.status().role != "stopped":
                 assert clone.status().connected == ()

@@ -24,7 +24,7 @@ from replidict.node.relays import discover_source
 from replidict.transport import sockets
 from replidict.version import LEVEL, OLDEST
 from tests.compat import old_release
-from tests.support.clusters import STEADY, credentials, free_addresses, wait_until
+from tests.support.clusters import STEADY, free_addresses, wait_until
 from tests.support.internals import runner_of
 from tests.support.platforms import needs_many_loopbacks
 from tests.support.processes import Process
@@ -39,8 +39,6 @@ def start(tmp_path):
     with ExitStack() as opened:
 
         def start(address, discover, name=None, **arguments):
-            if not {"secret", "tls"} & arguments.keys():
-                arguments |= credentials()
             path = tmp_path / (name or address.replace(":", "-"))
             d = ReplicatedDict(path, address=address, discover=discover, **{"timeout": 60, **arguments})
             return opened.enter_context(d)
@@ -81,6 +79,7 @@ def assert_one_cluster(nodes):
     assert len({d.status().cluster_id for d in nodes}) == 1
 
 
+@pytest.mark.slow
 def test_nodes_with_the_same_arguments_form_one_cluster(start):
     """Five nodes with the same `discover=` list form one cluster, with three voters and the highest feature level."""
     addresses = free_addresses(5)
@@ -103,6 +102,7 @@ def test_a_cluster_that_is_created_again_has_another_id(start):
     assert len(ids) == 2
 
 
+@pytest.mark.slow
 def test_a_waiting_node_says_for_whom_and_acts_like_one_without_a_leader(start, caplog):
     """While a listed node is absent, the others name it in their status, log and errors, and calls time out. A write
     that is still waiting when the absent node starts is applied."""
@@ -125,6 +125,7 @@ def test_a_waiting_node_says_for_whom_and_acts_like_one_without_a_leader(start, 
     assert len(d.queue("jobs/")) == 1 and "refused" not in d
 
 
+@pytest.mark.slow
 def test_leases_changes_of_the_members_and_backups_say_for_whom_the_node_waits(start, tmp_path):
     """While a node waits for an absent peer, `lease`, `add_peer` and `backup` fail with an error that names that peer.
     No backup file is left."""
@@ -147,6 +148,7 @@ def test_a_node_with_another_secret_has_not_answered(start):
     )
 
 
+@pytest.mark.slow
 def test_a_node_counts_once_under_two_names_and_not_at_all_without_a_vote(start):
     """With `voter_count=3`, two voters and a non-voter don't create a cluster, even if each is listed under two names.
     They do when a third voter starts."""
@@ -180,6 +182,7 @@ def test_a_certificate_must_be_for_the_address_that_its_node_claims(start, certi
     assert_waits_for(start(first, addresses, tls=certificates.good), second, "certificate")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [False, True])
 def test_a_function_is_called_in_the_program_until_it_answers(start, share):
     """While a `discover=` function raises an error or returns something invalid, the node waits and reports why. It
@@ -266,6 +269,7 @@ def test_a_waiting_node_keeps_its_id_and_needs_discover_to_be_opened(start, tmp_
     assert start(first, addresses, "node").status().node_id == node_id
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="open files can't be removed")
 def test_a_waiting_node_whose_files_were_deleted_promises_nothing(start, tmp_path):
     """A node whose directory is deleted while it waits doesn't help to create a cluster. The other node reports why."""
@@ -284,7 +288,7 @@ def test_a_member_opens_although_its_join_names_a_node_without_a_cluster(start, 
     own, other, absent = free_addresses(3)
     start(other, absent)
     for arguments in ({}, {"join": other}):
-        with ReplicatedDict(tmp_path / "node", address=own, timeout=60, **arguments, **credentials()) as d:
+        with ReplicatedDict(tmp_path / "node", address=own, timeout=60, **arguments) as d:
             d.increment("starts")
             starts = d["starts"]
     assert starts == 2
@@ -298,6 +302,7 @@ def test_a_node_whose_join_was_interrupted_never_creates_a_cluster(start, tmp_pa
     assert_waits_for(start(own, own, "node", voter_count=1), "has begun to join")
 
 
+@pytest.mark.slow
 def test_two_clusters_that_meet_keep_their_data_and_get_no_new_node(start, caplog, monkeypatch):
     """If `discover=` finds two clusters, both keep their data, and a new node joins neither. The log, the status, the
     command and the metrics report the conflict until one cluster is stopped."""
@@ -328,6 +333,7 @@ def test_two_clusters_that_meet_keep_their_data_and_get_no_new_node(start, caplo
     wait_until(lambda: nodes[0].status().other_cluster == new.status().other_cluster == (), "nobody reports it")
 
 
+@pytest.mark.slow
 def test_an_old_node_that_returns_after_a_recovery_is_not_taken_for_a_second_cluster(start, tmp_path, caplog):
     """If an old member returns after its peer was recovered, it stops. The log explains the recovery, and doesn't ask
     the operator to choose between two clusters."""
@@ -359,11 +365,12 @@ def test_a_node_that_an_operator_removed_stays_out_until_it_is_emptied(start):
     assert_one_cluster([d, start(second, addresses, "emptied", voter_count=1)])
 
 
+@pytest.mark.slow
 def test_a_member_that_knows_none_of_the_current_members_finds_them(start, tmp_path):
     """A member that returns after all the members that it knew have left finds the current ones with `discover=`. Here
     it learns from them that it was removed."""
     first, reader_address, last = free_addresses(3)
-    with ReplicatedDict(tmp_path / "first", address=first, timeout=60, **credentials()) as d:
+    with ReplicatedDict(tmp_path / "first", address=first, timeout=60) as d:
         with start(reader_address, first, voter=False) as reader:
             assert_one_cluster([d, reader])
         assert_one_cluster([d, new := start(last, first)])
@@ -374,14 +381,12 @@ def test_a_member_that_knows_none_of_the_current_members_finds_them(start, tmp_p
     wait_until(lambda: reader.status().role == "removed", "it has stopped")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_node_joins_a_cluster_of_the_previous_release(start, tmp_path):
     """A node with `discover=` joins a cluster of the oldest supported release, gets its data, and leaves its feature
     level as it is."""
     addresses = free_addresses(2)
     old, new = addresses
-    if credentials():
-        pytest.skip("the process of the old release has no credentials")
     member = Process(tmp_path / "old", old)
     member.tree = old_release.sources(OLDEST.version)
     try:

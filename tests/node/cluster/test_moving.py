@@ -13,7 +13,6 @@ from replidict.api.internals import recent_of
 from replidict.node.feature_level import FeatureLevel
 from replidict.storage import offline
 from tests.support.clusters import (
-    credentials,
     free_addresses,
     node_of,
     standing_still,
@@ -33,7 +32,7 @@ class Machines:
         self.listed = []
 
     def open(self, number, address):
-        how = {"address": address, "discover": lambda: self.listed, "timeout": 60, **credentials()}
+        how = {"address": address, "discover": lambda: self.listed, "timeout": 60}
         d = self._opened.enter_context(ReplicatedDict(self.root / str(number), **how))
         self.nodes[number] = d
         return d
@@ -56,6 +55,7 @@ def machines(tmp_path):
         yield Machines(tmp_path, opened)
 
 
+@pytest.mark.slow
 def test_all_nodes_come_back_at_other_addresses(machines):
     """A cluster keeps its data if one node restarts at a new address and two at addresses that other members had.
     Statuses, calls, errors and commands all use the current addresses."""
@@ -70,7 +70,7 @@ def test_all_nodes_come_back_at_other_addresses(machines):
     third.transfer_leadership(b)
     assert first.status().is_leader and third.status().leader == b
     wait_until(lambda: recent_of(third).elections[0].address == b, "the status page has the election")
-    with ReplicatedDict.connect(new, **credentials()) as connected:
+    with ReplicatedDict.connect(new) as connected:
         assert {each.address: each.is_leader for each in connected.members()} == {b: True, c: False, new: False}
     # `remove_peer` takes the current address, not a former one.
     with pytest.raises(ReplidictError, match=f"{a} is not a member: the member that was there has moved to {b}"):
@@ -90,6 +90,7 @@ def test_all_nodes_come_back_at_other_addresses(machines):
         assert b in printed and a not in printed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["remove_peer", "transfer_leadership"])
 def test_a_call_that_waits_for_a_leader_means_the_member_that_is_at_the_address_then(machines, call):
     """If a call that names a member waits for a leader while two members swap addresses, it acts on the member that has
@@ -113,12 +114,13 @@ def test_a_call_that_waits_for_a_leader_means_the_member_that_is_at_the_address_
         assert first.status().leader == c
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["restore", "recover"])
 def test_the_first_node_of_a_restored_or_recovered_cluster_starts_at_any_address(machines, command):
     """A restored or recovered directory can be opened at a new address, and another node can join at the old one. The
     command often runs before the node's address is known."""
     old, new = free_addresses(2)
-    how = {"voter_count": 1, **credentials()}
+    how = {"voter_count": 1}
     with ReplicatedDict(machines.root / "recover", address=old, discover=[old], **how) as d:
         d["key"] = "value"
         d.backup(machines.root / "backup")
@@ -137,18 +139,19 @@ def test_a_shared_node_moves_only_when_its_programs_have_stopped(tmp_path):
     """Opening a shared directory with a new address is refused while its node still runs. The error says to stop all
     programs first."""
     old, new = free_addresses(2)
-    how = {"voter_count": 1, "discover": [old], "share": True, **credentials()}
+    how = {"voter_count": 1, "discover": [old], "share": True}
     with ReplicatedDict(tmp_path, address=old, **how) as d:
         d["key"] = "value"
         with pytest.raises(ValueError, match=f"is running at {old}, not at {new}.*stop all programs"):
             ReplicatedDict(tmp_path, address=new, **how)
 
 
+@pytest.mark.slow
 def test_adding_a_forgotten_member_adds_that_node_where_it_was_last(machines):
     """`add_peer` with the last address of a member that has moved and was then forgotten adds that member again. It
     doesn't add an unknown node at the member's first address."""
     a, old, new = free_addresses(3)
-    how = {"voter_count": 1, "discover": [a], "options": Options(replace_after=1, forget_after=1), **credentials()}
+    how = {"voter_count": 1, "discover": [a], "options": Options(replace_after=1, forget_after=1)}
     with ReplicatedDict(machines.root / "first", address=a, **how) as first:
         first["key"] = "value"
         for address in (old, new):
@@ -161,6 +164,7 @@ def test_adding_a_forgotten_member_adds_that_node_where_it_was_last(machines):
             assert second.get("key", linearizable=True) == "value" and first.status().peers == (new,)
 
 
+@pytest.mark.slow
 def test_the_lost_majority_of_a_recovered_cluster_stops_at_any_address(machines):
     """After `recover`, the other old members stop even if they come back at new addresses. The recovered node doesn't
     know those addresses, so they have to ask it."""
@@ -184,9 +188,9 @@ def test_a_node_stays_where_it_is_while_the_others_would_not_recognize_it(tmp_pa
     """A node that was created with `peers=` is known by its address, so opening it at a new one is refused. The error
     says to keep the directory, whose address is unchanged."""
     old, other, new = free_addresses(3)
-    ReplicatedDict(tmp_path, address=old, peers=[other], **credentials()).close()
+    ReplicatedDict(tmp_path, address=old, peers=[other]).close()
     with pytest.raises(ValueError, match=f"can't move to {new} yet.*Keep this directory"):
-        ReplicatedDict(tmp_path, address=new, discover=[other], **credentials())
+        ReplicatedDict(tmp_path, address=new, discover=[other])
     assert offline.inspect(tmp_path).identity.address == old
 
 
@@ -197,7 +201,7 @@ def test_a_node_that_joins_below_level_5_does_not_move(machines, monkeypatch):
     monkeypatch.setattr(FeatureLevel, "_reasons_for_holds", lambda self, level: ["a member serves programs of 0.4.0"])
     monkeypatch.setattr(FeatureLevel, "_may_cut_off_programs", lambda self: True)
     first, old, new = free_addresses(3)
-    how = {"voter_count": 1, "discover": [first], **credentials()}
+    how = {"voter_count": 1, "discover": [first]}
     with ReplicatedDict(machines.root / "first", address=first, **how) as d:
         d["key"] = "value"
         with ReplicatedDict(machines.root / "second", address=old, **how) as second:
@@ -206,6 +210,7 @@ def test_a_node_that_joins_below_level_5_does_not_move(machines, monkeypatch):
             ReplicatedDict(machines.root / "second", address=new, **how).close()
 
 
+@pytest.mark.slow
 def test_the_level_waits_for_members_at_their_present_addresses(machines, monkeypatch):
     """After two members have swapped addresses, `level_waits_for` names each member once, by its current address."""
     monkeypatch.setattr(FeatureLevel, "_own_hold", lambda self, level: "holds it")
@@ -222,7 +227,7 @@ def test_a_copy_is_refused_and_is_not_called_damaged(machines):
     """A copy of a running node's directory can't be opened at a new address, even after the original has stopped.
     `inspect` reports it as a refused copy, not as damaged. The original can still move."""
     old, new = free_addresses(2)
-    how = {"voter_count": 1, "discover": [old], **credentials()}
+    how = {"voter_count": 1, "discover": [old]}
     with ReplicatedDict(machines.root / "original", address=old, **how) as original:
         original["key"] = "value"
         with standing_still(original):
@@ -241,7 +246,7 @@ def test_copies_of_a_lone_member_report_each_other_as_a_second_cluster(machines)
     """If the directory of a one-node cluster is copied and both copies run at new addresses, each reports the other in
     `other_cluster`. No peer is there to refuse one of them."""
     old, a, b = free_addresses(3)
-    how = {"voter_count": 1, **credentials()}
+    how = {"voter_count": 1}
     with ReplicatedDict(machines.root / "a", address=old, discover=[old], **how) as d:
         d["key"] = "value"
     shutil.copytree(machines.root / "a", machines.root / "b")

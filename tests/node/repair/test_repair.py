@@ -115,7 +115,8 @@ def writing(d):
         writer.result()
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("share", [False, True])
 @pytest.mark.parametrize("way", ["peers", "join", "discover"])
 def test_a_restart_repairs_a_member_under_load(tmp_path, caplog, way, share):
@@ -144,7 +145,7 @@ def test_a_restart_repairs_a_member_under_load(tmp_path, caplog, way, share):
         assert trio.open().status().repaired_at == repaired_at
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_serve_repairs_a_lost_log(tmp_path):
     """If a killed `replidict serve` node has lost its write-ahead log, the same command repairs it, and its metrics
     show the repair."""
@@ -160,6 +161,7 @@ def test_serve_repairs_a_lost_log(tmp_path):
         assert "\nreplidict_repaired_time_seconds" in serving.curl(f"{urls[2]}/metrics")
 
 
+@pytest.mark.slow
 @needs_linux("a file that raises EIO")
 def test_a_read_error_leads_to_a_repair(trio, monkeypatch):
     """A member repairs itself if its `mark` file or its database can't be read. If only the `member` file can't be
@@ -176,6 +178,7 @@ def test_a_read_error_leads_to_a_repair(trio, monkeypatch):
         assert "Input/output error" in record and (record == previous_record) is (name == MEMBER)
 
 
+@pytest.mark.slow
 def test_a_damaged_journal_is_repaired(trio):
     """A member repairs itself if a record of its journal has a wrong checksum. The test kills the node, because only a
     killed node leaves a journal."""
@@ -217,6 +220,7 @@ def test_a_member_is_repaired_at_a_new_address(tmp_path):
         wait_for_voters(d)
 
 
+@pytest.mark.slow
 def test_a_shared_member_finds_peers_that_have_moved(tmp_path):
     """A damaged member with `share=True` uses the program's `discover=` function to find peers that have moved. If that
     function fails, opening raises its error."""
@@ -313,6 +317,7 @@ def test_what_a_node_refuses_by_itself(trio):
     trio.refuses("identity is missing or damaged.*replace a member by hand")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("killed", [False, True])
 def test_a_refusal_after_a_bad_row_changes_no_file(trio, killed):
     """If a row has a wrong checksum and `repair=False`, opening fails and changes no file. In particular, the
@@ -373,6 +378,7 @@ def test_a_removed_member_is_not_repaired(trio):
     trio.refuses("probably removed", timeout=3)
 
 
+@pytest.mark.slow
 def test_two_wiped_founders_do_not_replace_the_last_copy(trio):
     """If two of three members were wiped and have created an empty cluster with the same id and addresses, the damaged
     third member refuses to repair itself from them."""
@@ -419,6 +425,7 @@ def test_one_repair_a_day(trio, monkeypatch):
     assert len(list((trio.path / DAMAGED).rglob(FILE_NAME))) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [False, True])
 def test_the_errors_of_a_wiped_member_name_the_cause(trio, share):
     """A member whose directory is empty is not repaired, because its volume may just not be mounted. Its errors name

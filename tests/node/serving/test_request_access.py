@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import datetime
 import logging
-import os
 import random
 import threading
 from contextlib import ExitStack, closing, suppress
@@ -36,6 +35,7 @@ from tests.support.clusters import QUICK, cluster, wait_until, wire_of
 from tests.support.event_source import EventSource
 from tests.support.http import request, serving
 from tests.support.internals import copy_of
+from tests.support.tiers import EFFORT
 from tests.support.two_programs import HIDDEN, READABLE, client_with, node_and_token, protected_state
 from tests.support.wire import SECRET
 
@@ -160,6 +160,7 @@ def test_large_requests_are_not_decoded(both, monkeypatch):
                 client.request(msg.SetManyRequest, msg.encode_entries([entry] * count))
 
 
+@pytest.mark.slow
 def test_a_node_hashes_no_large_value_of_a_token(both, monkeypatch):
     """The node never builds a large set that a token has sent, because numbers with the same hash would hold the GIL
     for minutes. Over HTTP, the set can still be read, as a list."""
@@ -380,7 +381,7 @@ def answers_to(client, kind, fields):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(int(os.environ.get("REPLIDICT_FUZZ_SEEDS", "1"))))
+@pytest.mark.parametrize("seed", range(EFFORT))
 def test_any_requests(both, caplog, seed):
     """Random requests of all types neither reveal nor change what belongs to others, and cause no error in the node."""
     node, token = both

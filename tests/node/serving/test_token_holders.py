@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import threading
 from contextlib import ExitStack
 from itertools import count
@@ -33,6 +32,7 @@ from tests.support.clusters import QUICK, cluster, free_addresses, leader_of, no
 from tests.support.command import run
 from tests.support.concurrency import in_child
 from tests.support.internals import copy_of, runner_of
+from tests.support.tiers import EFFORT
 from tests.support.token_holder import Generator, Holder
 from tests.support.wire import SECRET
 
@@ -236,6 +236,7 @@ def test_one_entry_has_only_a_few_searches_of_all_keys(node, token):
         assert holder.write(*[clear] * 200) is None
 
 
+@pytest.mark.slow
 def test_one_call_names_a_limited_number_of_keys(node, token):
     """A token's transaction or query that names too many keys is refused, and the connection stays usable. A long key
     that is not a string counts as many keys."""
@@ -254,6 +255,7 @@ def test_one_call_names_a_limited_number_of_keys(node, token):
     assert len(node) == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [[*map(str, range(6001))], [(n, bytes(4080)) for n in range(3)]], ids=["many", "long"])
 def test_calls_that_need_not_be_atomic_are_split(node, keys):
     """With a token, `update`, `set_many` and `delete_many` split keys that exceed the limit of one batch into several
@@ -265,6 +267,7 @@ def test_calls_that_need_not_be_atomic_are_split(node, keys):
         assert d.delete_many(keys) == len(keys)
 
 
+@pytest.mark.slow
 def test_a_forked_child_keeps_to_the_limits_of_a_batch(node, token):
     """In a forked child, a token's `set_many` still splits too many keys into two batches. Otherwise the node would
     disconnect the child at every attempt."""
@@ -482,7 +485,8 @@ FLOODS = {
 }
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("flood", FLOODS)
 def test_a_holder_that_never_reads_is_disconnected(node, token, monkeypatch, caplog, flood):
     """A token's client that floods the node and never reads is disconnected. The memory that it used is free again, and
@@ -499,6 +503,7 @@ def test_a_holder_that_never_reads_is_disconnected(node, token, monkeypatch, cap
         assert d.increment("own/n") == 1
 
 
+@pytest.mark.slow
 def test_only_a_few_processes_of_a_token_may_have_a_backlog(node, token, monkeypatch, caplog):
     """If too many processes of a token have a backlog of unsent data, the node disconnects a stalled one. The token's
     other processes keep working."""
@@ -512,8 +517,9 @@ def test_only_a_few_processes_of_a_token_may_have_a_backlog(node, token, monkeyp
             assert stalled.until(lambda: False) is None and d.increment("own/n")
 
 
-@pytest.mark.mostly_slow
-@pytest.mark.parametrize("seed", range(int(os.environ.get("REPLIDICT_FUZZ_SEEDS", "2"))))
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("seed", range(2 * EFFORT))
 def test_random_messages(node, token, seed, caplog):
     """Whatever random messages a token's client sends, the node keeps running, nothing outside the token's prefix
     changes, and no hidden data is sent back."""
@@ -580,6 +586,7 @@ def test_a_write_after_the_revocation_is_known_to_be_refused(node):
     assert "own/b" not in node
 
 
+@pytest.mark.slow
 def test_revocation_and_expiry_across_a_failover(tmp_path):
     """Processes keep their token's locks through a failover, and stop on every member when the token ends."""
     with cluster(tmp_path, secret=SECRET, options=QUICK) as nodes, ExitStack() as stack:

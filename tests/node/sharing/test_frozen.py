@@ -9,7 +9,7 @@ import pytest
 from tests.support.clusters import wait_until
 from tests.support.share import left_nothing_behind, node_pid, open_shared
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 UNUSED = ["attr", "attrs", "cryptography", "fsspec", "numpy", "pandas", "pkg_resources", "pydantic", "pydantic_core",
           "setuptools", "tkinter", "yaml"]  # fmt: skip

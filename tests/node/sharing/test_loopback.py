@@ -70,6 +70,7 @@ def test_programs_share_a_dict_and_outlive_the_one_with_the_node(tmp_path):
     assert (tmp_path / loopback.NAME).read_bytes() == b""
 
 
+@pytest.mark.slow
 def test_killing_the_program_with_the_node_loses_nothing(tmp_path):
     """If the program that runs the node is killed, each write of the other programs is applied exactly once, including
     those in flight."""

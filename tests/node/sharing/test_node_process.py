@@ -79,6 +79,7 @@ def test_closing_the_last_leaves_nothing(tmp_path: Path, used: bool) -> None:
     assert left_nothing_behind(tmp_path / "d")
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("use", ["", "d['a'] = 1; "])
 def test_killing_the_last_leaves_nothing(tmp_path: Path, use: str) -> None:
     """When the last program is killed, the node process ends by itself."""
@@ -163,6 +164,7 @@ def test_ps_shows_replidict_and_the_directory(tmp_path):
     assert words[-2:] == [str(Path(replidict.__file__).parent / "node" / "sharing"), str(tmp_path / "d")]
 
 
+@pytest.mark.exhaustive
 def test_the_package_may_be_in_a_zip_file(tmp_path):
     """A program that imports replidict from a zip file, as a zipapp does, can start a node process."""
     with zipfile.ZipFile(tmp_path / "app.zip", "w") as archive:
@@ -367,6 +369,7 @@ def test_killed_again_and_again(tmp_path: Path) -> None:
         assert written.result() == list(range(1, 1001))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a process be the parent of all below it")
 def test_the_first_process_of_a_container(tmp_path: Path) -> None:
     """If the program adopts orphaned processes, as the first process in a container does, it leaves no zombie of a

@@ -186,6 +186,7 @@ def test_a_child_stops_the_candidate_of_its_parent(tmp_path: Path) -> None:
         candidate.stop()
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("restarted", [False, True])
 def test_a_dead_process_holds_no_lease(tmp_path: Path, restarted: bool) -> None:
     """When a process is killed, its lease and its lock end within seconds, although their ttl is a minute. That is also
@@ -277,6 +278,7 @@ def _changes_watched(d: Dict) -> int | str:
             return "HistoryLost"
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("retain", [10, 20_000])
 def test_a_suspended_process_catches_up(tmp_path: Path, retain: int) -> None:
     """A process that was suspended catches up from the log, and its watch misses nothing. If the log no longer goes
@@ -494,6 +496,7 @@ def test_a_backup_that_the_program_does_not_see(tmp_path: Path, monkeypatch: pyt
         d.backup(tmp_path / "backup")
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("other", [False, True])
 def test_exit_without_close(tmp_path: Path, other: bool) -> None:
     """A program and its forked child can exit without closing the dict. They leave no socket in the directory."""

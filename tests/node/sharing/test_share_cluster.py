@@ -22,7 +22,6 @@ from tests.support.clusters import (
     QUICK,
     Dict,
     cluster,
-    credentials,
     leader_of,
     node_of,
     standing_still,
@@ -75,7 +74,7 @@ def test_sent_again_to_the_next_host(nodes: list[Dict]) -> None:
     """If the restarted node has no leader yet, a process sends its write as soon as there is one, whatever the previous
     node process had said about the leader."""
     host, *others = nodes
-    how = {"address": host.status().address, "peers": host.status().peers, **credentials()}
+    how = {"address": host.status().address, "peers": host.status().peers}
     with open_shared(runner_of(host).path, timeout=LONG, **how) as d:
         d["a"] = 1
         with standing_still(others[0]), standing_still(others[1]):
@@ -87,6 +86,7 @@ def test_sent_again_to_the_next_host(nodes: list[Dict]) -> None:
         assert waiting.result(LONG) > 0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("no_retry_by_time")
 def test_sent_when_there_is_room(nodes: list[Dict]) -> None:
     """If the connection to the leader is full, writes are sent when there is room again, and applied once."""

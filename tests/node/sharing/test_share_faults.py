@@ -88,6 +88,7 @@ def test_a_host_that_does_not_answer(tmp_path: Path, caplog: pytest.LogCaptureFi
         assert host.do(methodcaller("set", "a", 2))
 
 
+@pytest.mark.exhaustive
 def test_a_suspended_process_takes_no_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node queues only a limited amount for a process that reads nothing."""
     monkeypatch.setattr(unix, "FULL_BYTES", 10_000)
@@ -161,6 +162,7 @@ def test_a_value_that_is_only_returned_needs_no_room(nearly_full: Dict) -> None:
     assert nearly_full.setdefault("large 0", b"") == LARGE
 
 
+@pytest.mark.exhaustive
 def test_values_that_do_not_fit_on_the_disk_together(crowd: list[Dict]) -> None:
     """If several processes write at once, and the disk has room for each value but not for all, some are refused."""
     for d in crowd:
@@ -170,6 +172,7 @@ def test_values_that_do_not_fit_on_the_disk_together(crowd: list[Dict]) -> None:
     crowd[0]["small"] = 2  # small values still fit
 
 
+@pytest.mark.exhaustive
 def test_a_full_disk_keeps_no_lock(crowd: list[Dict]) -> None:
     """On a full disk, a lock is released even if a value in the same batch is refused because it does not fit."""
     fill(crowd[0])
@@ -359,6 +362,7 @@ def test_a_process_dies_while_it_gives_a_lease_back(tmp_path: Path, monkeypatch:
         wait_until(lambda: "a" not in d, "the key has gone with the lease", WITHIN)
 
 
+@pytest.mark.exhaustive
 def test_a_process_dies_just_before_the_node_ends(tmp_path: Path) -> None:
     """A killed process holds no lease, even if the last other process closes its dict right afterwards."""
     with worker(tmp_path / "d") as host, worker(tmp_path / "d") as other:

@@ -33,6 +33,7 @@ needs_uwsgi = pytest.mark.skipif(
 )
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(
     "name",
     [
@@ -72,6 +73,7 @@ def uwsgi(root: Path, *options: str, **how: Any) -> Iterator[HostOfWorkers]:
         host.close()
 
 
+@pytest.mark.exhaustive
 @needs_uwsgi
 @needs_linux("signals to a thread of another process")
 @pytest.mark.parametrize("options", [[], ["--lazy-apps"]])
@@ -85,6 +87,7 @@ def test_uwsgi_worker_ends_whichever_thread_gets_the_signal(tmp_path: Path, opti
         wait_until(lambda: f"(pid: {pid}) died" in host.log.read_text(), "it has ended", 30)
 
 
+@pytest.mark.exhaustive
 @needs_uwsgi
 def test_uwsgi_without_share(tmp_path: Path) -> None:
     """If uWSGI's master has opened a dict without `share`, the workers can't use it. The error says so, and they stop
@@ -134,6 +137,7 @@ with daemon.DaemonContext(working_directory=os.getcwd()):
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("used", [False, True])
 def test_daemon(tmp_path: Path, used: bool) -> None:
     """A daemon can use a dict that was opened before it was forked, although it has closed all inherited files."""
@@ -168,6 +172,7 @@ def test_gevent(tmp_path: Path) -> None:
 # -- beside `replidict serve` -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 def test_workers_beside_serve(tmp_path: Path) -> None:
     """A worker attaches to the node of `replidict serve`, is listed by `replidict status`, and waits while `serve` is
     restarted."""
@@ -188,6 +193,7 @@ def test_workers_beside_serve(tmp_path: Path) -> None:
             assert (d.get("a", linearizable=True), d["b"]) == (1, 2)
 
 
+@pytest.mark.exhaustive
 def test_serve_takes_the_node_over(tmp_path: Path) -> None:
     """`serve` takes over a node that a program has started. The program goes on writing, and each write is applied
     once."""

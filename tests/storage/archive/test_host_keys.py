@@ -50,6 +50,7 @@ def outcome(file, lines, keys=(KEY,), host="127.0.0.1", encoding="utf-8"):
     return "known" if file.with_name("known_hosts").read_text() == text else "new"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hosts", "matches"),
     [

@@ -132,6 +132,7 @@ def test_every_revision_across_an_upgrade_restarts_and_snapshots(tmp_path):
     model.check(path)
 
 
+@pytest.mark.slow
 def test_every_revision_across_changes_of_leader():
     """Every member has the whole history, also one that was killed."""
     with Cluster(3, options=WITH_HISTORY) as nodes:
@@ -190,9 +191,11 @@ def test_the_state_at_a_time(d):
     found = [at(d, seconds) for seconds in (0.4, 0.7, 5.0, 5.5, 5.95, 8.9, 9.1, 10, 1e9)]
     assert found == [None, "b", "b", "b", "d", "d", "d", 19, 19]
 
-    # A time before the first write is refused.
-    with pytest.raises(HistoryLost, match=r"revisions 0 to 24 \(from 2020-01-01 12:00:01\+00:00 to .* 12:00:10"):
+    # A time before the first write is refused. The error gives local times.
+    with pytest.raises(HistoryLost) as lost:
         at(d, -1)
+    first, last = ((NOON + dt.timedelta(seconds=seconds)).astimezone() for seconds in (1, 10))
+    assert f"revisions 0 to 24 (from {first} to {last}" in str(lost.value)
 
     # `history` gives each version the second in which it was written.
     times = [version.time for version in Archive(runner_of(d).path).history("k")]

@@ -172,6 +172,7 @@ def test_uploaders_continue_each_other_and_may_overlap(archive, node):
     assert restorable(archive, node) == between(1, 35)
 
 
+@pytest.mark.slow
 def test_any_request_may_fail():
     """Whichever request fails, before or after it has taken effect, the next upload and pruning make up for it."""
     # Make each request fail in turn, until a run has fewer requests than `fails_at`.
@@ -212,6 +213,7 @@ def test_a_gap_is_bridged_by_a_snapshot_and_filled_by_another_member(archive, no
     assert (restorable(archive, node), newcomer.gap) == (between(1, 14), 0)
 
 
+@pytest.mark.slow
 def test_days_of_uploads_keep_the_archive_small(archive, node):
     """Over eight hours with an upload every ten seconds, an upload costs about one request, and segments are merged.
     The archive reaches back the four hours that it must, and at most one more."""

@@ -121,6 +121,7 @@ atexit.register(lambda: print(place.read("a").decode()))
 """
 
 
+@pytest.mark.slow
 def test_a_driver_can_connect_while_the_program_exits():
     """That is when a dict that was left open makes its last upload."""
     assert run_script(AT_EXIT).stdout == "found\n"
@@ -203,6 +204,7 @@ def test_sftp_connects_again_and_leaves_no_connection_open(sftp, tmp_path):
     wait_until(lambda: not any(each.is_active() for each in sessions), "all connections are closed")
 
 
+@pytest.mark.slow
 def test_a_program_that_never_closes_its_dict_uploads_by_sftp(sftp, tmp_path):
     """paramiko ends its connections at exit, which is when the last upload is made."""
     run_script(

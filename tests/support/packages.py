@@ -1,0 +1,21 @@
+"""Tells somebody who runs pytest without make how to install what the tests need."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+import tomllib
+from pathlib import Path
+
+
+def how_to_install() -> str:
+    """Return the commands for the running Python. They upgrade pip first, because older ones lack `--group`."""
+    settings = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())
+    extras = ",".join(settings["project"]["optional-dependencies"])
+    pip = f"{shlex.quote(sys.executable)} -m pip install -c constraints.txt"
+    return (
+        "A package is missing. For the quick tests, run this in the project's folder:\n"
+        f"    {pip} pip && {pip} --group test -e '.[serve,archive]'\n"
+        "For the other tests, also run:\n"
+        f"    {pip} --group dev -e '.[{extras}]'"
+    )

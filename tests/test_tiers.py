@@ -1,0 +1,73 @@
+"""What pytest runs, and what it says if a package is missing or a test has failed."""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[1]
+
+TIERS = """
+import pytest
+
+def test_quick(): ...
+
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("case", [1, 2])
+def test_slow(case): ...
+"""
+
+FAILS_AND_LEAKS = """
+import os
+
+def test_fails():
+    os.pipe()
+    assert False
+"""
+
+
+@pytest.fixture
+def run_pytest(tmp_path):
+    """A function that runs pytest with this project's settings on one module of tests, and returns the output."""
+    shutil.copytree(ROOT / "tests/support", tmp_path / "tests/support")
+    for name in ("pyproject.toml", "tests/__init__.py", "tests/conftest.py"):
+        shutil.copy(ROOT / name, tmp_path / name)
+
+    def run(source, *arguments):
+        (tmp_path / "tests/test_it.py").write_text(source)
+        command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "--color=no", *arguments]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+        return done.stdout + done.stderr
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ([], ["test_quick"]),
+        (["-m", "slow and not exhaustive"], ["test_slow[1]"]),
+        (["tests/test_it.py"], ["test_quick", "test_slow[1]", "test_slow[2]"]),
+    ],
+)
+def test_the_command_selects_the_tier(run_pytest, arguments, expected):
+    """Plain pytest runs the quick tests, a mark selects a tier, and a path selects all of its tests."""
+    lines = run_pytest(TIERS, "--collect-only", *arguments).splitlines()
+    assert [line.partition("::")[2] for line in lines if "::" in line] == expected
+
+
+@pytest.mark.parametrize("package", ["hypothesis", "diskcache"])
+def test_a_missing_package_gives_the_command_that_installs_it(run_pytest, tmp_path, package):
+    """This holds for a package that conftest.py imports, and for one that only a test module does."""
+    (tmp_path / f"{package}.py").write_text("import a_missing_package")
+    assert "--group test -e '.[serve,archive]'" in run_pytest(f"import {package}")
+
+
+def test_a_failed_test_is_not_checked_for_leaks(run_pytest):
+    """The check would wait a minute for what the test has left open, and then add an error."""
+    assert "1 failed in" in run_pytest(FAILS_AND_LEAKS)
