@@ -122,6 +122,18 @@ def cached_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def many_descriptors() -> Iterator[None]:
+    """Let this process open a thousand files. macOS allows 256 by default."""
+    resource = pytest.importorskip("resource")
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard != resource.RLIM_INFINITY and hard < 1024:
+        pytest.skip(f"needs 1,024 file descriptors, but the hard limit is {hard}")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 1024), hard))
+    yield
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+@pytest.fixture
 def d(tmp_path: Path) -> Iterator[Dict]:
     """An empty dict without a network. A module that needs content overrides this fixture: `def d(d): ...`."""
     with ReplicatedDict(tmp_path / "d", options=QUICK, timeout=60.0) as opened:

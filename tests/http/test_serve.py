@@ -176,6 +176,7 @@ def test_a_node_whose_disk_fails_ends(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("descriptors", [300, 64])
+@pytest.mark.usefixtures("many_descriptors")
 def test_more_clients_than_descriptors(tmp_path: Path, descriptors: int) -> None:
     """With 300 file descriptors, a process refuses some of 400 idle clients before it runs out of descriptors. With 64
     it runs out, logs that once, and recovers when the clients have disconnected."""

@@ -66,16 +66,6 @@ def test_a_slow_handshake(net: Net) -> None:
 # -- floods -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def many_descriptors():
-    """Let this process open a thousand files. macOS allows 256 by default."""
-    resource = pytest.importorskip("resource")
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 1024), hard))
-    yield
-    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "source", "silent", "slowness"),
