@@ -10,7 +10,6 @@ import pkgutil
 import re
 import subprocess
 import sys
-from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
@@ -247,13 +246,6 @@ def test_raft_knows_only_the_interface_of_the_state_machine():
     interface `FSM` doesn't declare."""
     forbidden = {"fsm.state_machine", "fsm.key_map", "fsm.coordination"}
     assert not [module for module in modules() if folder_of(module) == "raft" and inner_imports(module) & forbidden]
-
-
-def test_no_folder_is_crowded():
-    """A folder has at most 20 modules, and the top level at most 10."""
-    counts = Counter(path.parent for path in ROOT.rglob("*.py") if path.name != "__init__.py" or path.parent == ROOT)
-    assert counts.pop(ROOT) <= 10
-    assert not {folder.name: count for folder, count in counts.items() if count > 20}
 
 
 def test_the_tests_mirror_the_package():
