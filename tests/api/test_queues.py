@@ -241,6 +241,7 @@ def test_a_job_that_may_have_been_given_back_is_not_removed(jobs: Queue[Any], mo
     assert jobs.get(timeout=60).value == "x"
 
 
+@pytest.mark.slow
 def test_workers_that_ask_again_and_again_hold_up_no_job(d: Dict) -> None:
     """Twelve workers poll a queue with a very short timeout, and each job is still done on its first attempt. A timeout
     that expires just as a worker gets a job doesn't count as an attempt."""

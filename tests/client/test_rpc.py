@@ -51,6 +51,7 @@ from tests.support.clusters import (
     without_a_quorum,
 )
 from tests.support.internals import copy_of, runner_of
+from tests.support.platforms import needs_ipv6
 from tests.support.wire import MODES, Certificates, security_arguments
 
 
@@ -421,14 +422,10 @@ def test_nobody_there(monkeypatch: pytest.MonkeyPatch) -> None:
         Client("db1:7000", security=security_for("localhost:1", None, "a secret", False))
 
 
+@needs_ipv6
 def test_an_address_that_hangs(tmp_path: Path) -> None:
     """If one address of a host name doesn't answer, there is time left to try the others."""
     port = int(free_addresses(1)[0].rpartition(":")[2])
-    try:
-        with socket.create_server(("::1", port), family=socket.AF_INET6):
-            pass
-    except OSError:
-        pytest.skip("this machine has no IPv6")
     # The node listens on the IPv6 address of localhost. On the IPv4 address, a socket listens but never answers.
     with (
         ReplicatedDict[Any, Any](tmp_path, address=f"[::1]:{port}") as node,

@@ -26,6 +26,7 @@ from replidict.runtime.logging_thread import LogThrottle
 from tests.support.clusters import Dict, free_addresses, open_member, wait_until
 from tests.support.http import OPTIONS, Client, clients, path_of, request, serving
 from tests.support.http import port as port
+from tests.support.platforms import has_ipv6
 
 
 def put(path: str, body: bytes = b"", *headers: str, length: int | None = None) -> bytes:
@@ -422,7 +423,10 @@ def test_two_signals_are_no_error(d: Dict, caplog: pytest.LogCaptureFixture) -> 
 
 def test_where_it_listens() -> None:
     """Without a host, the server listens on loopback. Invalid addresses are refused."""
-    for address, host in ((":0", "127.0.0.1"), ("localhost:0", "127.0.0.1"), ("[::1]:0", "::1")):
+    hosts = {":0": "127.0.0.1", "localhost:0": "127.0.0.1"}
+    if has_ipv6():
+        hosts["[::1]:0"] = "::1"
+    for address, host in hosts.items():
         with listening(address) as bound:
             assert bound.getsockname()[0] == host
             check_protected(bound, None)

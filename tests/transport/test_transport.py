@@ -30,7 +30,7 @@ from replidict.transport.dialing import MISSED_CALL
 from replidict.transport.handshake import PING
 from replidict.transport.sockets import SEND_QUEUE_BYTES, connected
 from tests.support.clusters import wait_until
-from tests.support.platforms import needs_many_loopbacks
+from tests.support.platforms import needs_ipv6, needs_many_loopbacks
 from tests.support.wire import MODES
 from tests.support.wire_nets import (
     MAX_FRAME,
@@ -237,6 +237,7 @@ def test_what_the_engine_raises_passes_through(net: Net) -> None:
 # -- addresses --------------------------------------------------------------------------------------------------------
 
 
+@needs_ipv6
 def test_ipv6(net: Net) -> None:
     assert_all_exchange_messages(net, net.mesh(2, "plain", "[::1]"))
 

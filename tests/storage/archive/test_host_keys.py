@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives import serialization
 from replidict.storage.archive import host_keys
 from replidict.storage.archive.urls import place_at
 from tests.support.archives import sftp_server
+from tests.support.platforms import needs_ipv6
 
 KEY = paramiko.ECDSAKey.generate()
 SECOND = paramiko.ECDSAKey.generate(bits=384)
@@ -110,6 +111,7 @@ def test_the_spelling_of_a_host_does_not_matter(known_hosts, host, listed):
     assert "has changed" in outcome(known_hosts, f"[{listed}]:{{port}} {{other}}", host=host)
 
 
+@needs_ipv6
 def test_a_server_may_have_an_ipv6_address(known_hosts):
     """It is listed as ssh would list it."""
     with sftp_server(known_hosts.parent, keys=[KEY], ipv6=True) as (url, _):
