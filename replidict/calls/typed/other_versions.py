@@ -193,23 +193,16 @@ def _without(path: list[Any], data: Any) -> Any:
 
 def _unplaced_fields(value: Any, stored: Any) -> Iterator[Unknown]:
     """Yield all unknown fields in an item for which no place was found in the new list."""
-    for owner, _, fields in incomplete_objects(value, stored):
-        yield from (Unknown(type(owner), name, field, None) for name, field in fields)
-
-
-def incomplete_objects(value: Any, stored: Any) -> Iterator[tuple[Any, Any, list[tuple[Any, Any]]]]:
-    """Yield each object in a value whose class doesn't know all of its stored fields. Each result has the object, its
-    plain data, and the name and data of each unknown field."""
     if type(stored) not in NESTED:
         return
     value = without_root(value)
     kind: Any = type(value)
-    if fields := _not_known(kind, value, stored):
-        yield value, stored, fields
+    for name, field in _not_known(kind, value, stored):
+        yield Unknown(kind, name, field, None)
     if _has_nested(stored):
         stored = by_names(kind, stored)
         for step, part in parts(value, stored).items():
-            yield from incomplete_objects(part, stored[step])
+            yield from _unplaced_fields(part, stored[step])
 
 
 def _unplaced_fields_in_set(value: Set[Any], stored: Any) -> Iterator[Unknown]:
