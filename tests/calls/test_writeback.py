@@ -233,12 +233,23 @@ def run_twice(d, function, order):
 
 
 @pytest.mark.parametrize("function", [add_shipping, add_shipping_if_poor, lambda t, order: add_shipping(t, {**order})])
-def test_a_retry_does_not_store_what_an_earlier_run_has_changed_in_an_argument(d, function):
-    """With `writeback=True`, `transact` raises an error if a retry assigns an argument, or a part of one, that the
-    earlier run has changed in place. Nothing is stored."""
-    with pytest.raises(ReplidictError, match="'order' an object that its earlier run had changed"):
+def test_a_retry_warns_of_what_an_earlier_run_has_changed_in_an_argument(d, function):
+    """With `writeback=True`, `transact` warns if a retry assigns an argument, or a part of one, that the earlier run
+    has changed in place."""
+    with pytest.warns(RuntimeWarning, match="'order' an object that its earlier run had changed"):
         run_twice(d, function, {"prices": [100]})
-    assert "order" not in d
+
+
+def test_a_retry_may_repeat_a_harmless_change(d):
+    """A function that assigns its argument and then sets a field stores the right value after a conflict, too."""
+
+    def place(t, order):
+        t["order"] = order
+        t["order"]["status"] = "new"
+
+    with pytest.warns(RuntimeWarning, match="deepcopy"):
+        run_twice(d, place, {"item": "tea"})
+    assert d["order"] == {"item": "tea", "status": "new"}
 
 
 @pytest.mark.parametrize(
@@ -258,7 +269,7 @@ def test_a_retry_may_assign_what_no_earlier_run_has_left_changed(d, function):
 
 
 def test_an_equal_value_under_another_key_does_not_hide_a_reused_part(d):
-    """With `writeback=True`, a retry that reuses a list which the earlier run has changed is refused, even if the run
+    """With `writeback=True`, a retry that reuses a list which the earlier run has changed warns, even if the run
     had assigned an equal list to another key."""
 
     def function(t, tags):
@@ -266,7 +277,7 @@ def test_an_equal_value_under_another_key_does_not_hide_a_reused_part(d):
         t["next order"] = {"tags": []}
         t["order"]["tags"].append("paid")
 
-    with pytest.raises(ReplidictError, match="ran again"):
+    with pytest.warns(RuntimeWarning, match="ran again"):
         run_twice(d, function, [])
 
 
@@ -289,14 +300,14 @@ def test_a_retry_may_change_an_argument_that_an_earlier_run_has_only_put_into_a_
     assert d["orders"][0] == {"number": 1}
 
 
-def test_a_coroutine_that_runs_again_for_an_answer_does_not_change_its_argument_twice(tmp_path):
+def test_a_coroutine_that_runs_again_for_an_answer_warns_of_its_changed_argument(tmp_path):
     """Without a local copy, `aio.transact` interrupts its function to fetch a key, and then runs it again. With
-    `writeback=True`, it raises an error if the interrupted run has changed an argument that is assigned again."""
+    `writeback=True`, it warns if the interrupted run has changed an argument that is assigned again."""
     with alone(tmp_path / "d", "connected-none", options=QUICK, timeout=60) as d:
         call = d.aio.transact(lambda t, order: (add_shipping(t, order), t.get("k")), {"prices": []}, writeback=True)
-        with pytest.raises(ReplidictError, match="earlier run had changed"):
+        with pytest.warns(RuntimeWarning, match="earlier run had changed"):
             asyncio.run(call)
-        assert "order" not in d
+        assert "order" in d
 
 
 def test_a_change_that_cant_be_stored_fails_the_transaction(d):
