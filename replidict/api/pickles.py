@@ -1,7 +1,7 @@
 """Keeps pickles of the public classes loadable when their code moves to another module.
 
-A pickle names the module of its class. So the public classes get `replidict` as their `__module__`. The errors keep
-`replidict.errors`, which is public, too.
+A pickle names the module of its class. So the public records, such as `Status`, get `replidict` as their `__module__`.
+That hides their source from `inspect`, so the other classes keep their modules. The errors' module is public anyway.
 """
 
 from __future__ import annotations
@@ -9,7 +9,10 @@ from __future__ import annotations
 import builtins
 import re
 import sys
+from dataclasses import is_dataclass
 from typing import get_type_hints
+
+from msgspec import Struct
 
 OLD_MODULES = (
     "views", "backup",  # 0.1.0
@@ -21,11 +24,12 @@ loads those first. Pickles of 0.3.0 name `node.backups.Backup`, which that modul
 
 
 def claim_public_classes(package_name: str) -> None:
-    """Set `__module__` of the public classes to the package, and make `OLD_MODULES` aliases of the package."""
+    """Set `__module__` of the public records to the package, and make `OLD_MODULES` aliases of the package."""
     package = sys.modules[package_name]
     for name in package.__all__:
         kind = getattr(package, name)
-        if isinstance(kind, type) and not issubclass(kind, Exception):
+        is_record = isinstance(kind, type) and (is_dataclass(kind) or issubclass(kind, tuple | Struct))
+        if is_record and kind.__module__ != package_name:  # a reload finds it claimed already
             _resolve_annotations(kind)
             kind.__module__ = package_name
     for name in OLD_MODULES:

@@ -6,6 +6,8 @@ with that release's own code. Never edit them.
 
 from __future__ import annotations
 
+import importlib
+import inspect
 import pickle
 import subprocess
 import sys
@@ -152,17 +154,32 @@ def test_a_changed_argument_is_noticed() -> None:
         assert refused(before, now) != []
 
 
+CLASSES = [each for name in replidict.__all__ if isinstance(each := getattr(replidict, name), type)]
+RECORDS = [kind for kind in CLASSES if is_dataclass(kind) or issubclass(kind, tuple)]
+
+
+@pytest.mark.parametrize("name", ["ReplicatedDict", "Queue", "Lock", "Transaction"])
+def test_a_class_shows_its_source(name):
+    """`ReplicatedDict??` in IPython finds the source."""
+    assert f"class {name}(" in inspect.getsource(getattr(replidict, name))
+
+
+def test_the_package_can_be_reloaded():
+    """`importlib.reload` succeeds, and keeps the classes."""
+    reloaded = importlib.reload(replidict)
+    assert all(getattr(reloaded, kind.__name__) is kind for kind in CLASSES)
+
+
 def test_a_pickle_names_no_internal_module():
-    """A pickle of a public class names a public module, not the one that defines it. The class's annotations can still
-    be resolved, also by pydantic."""
-    classes = [each for name in replidict.__all__ if isinstance(each := getattr(replidict, name), type)]
-    for kind in classes:
+    """A pickle of a record or an error names a public module, not the one that defines it. The class's annotations can
+    still be resolved, also by pydantic."""
+    errors = [kind for kind in CLASSES if issubclass(kind, Exception)]
+    for kind in [*RECORDS, replidict.Usage, *errors]:
         module = "replidict.errors" if issubclass(kind, Exception) else "replidict"
         assert pickle.dumps(kind, 0).startswith(f"c{module}\n{kind.__name__}\n".encode())
         assert typing.get_type_hints(kind).keys() >= kind.__annotations__.keys()
-    records = [kind for kind in classes if is_dataclass(kind) or issubclass(kind, tuple)]
-    assert len(records) > 15
-    for kind in set(records) - {replidict.TLS}:  # pydantic has no schema for the type of `TLS.names`
+    assert len(RECORDS) > 15
+    for kind in set(RECORDS) - {replidict.TLS}:  # pydantic has no schema for the type of `TLS.names`
         assert pydantic.TypeAdapter(kind).json_schema()
 
 
