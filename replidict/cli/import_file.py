@@ -15,9 +15,8 @@ from typing import IO
 import click
 import msgspec
 
-from replidict.cli.formats.csv_files import read_csv
-from replidict.cli.formats.detection import FORMATS, read_entries
-from replidict.cli.formats.input_limits import check_size, encode_within, long_ints, longest_entry
+from replidict.cli.formats.detection import FORMATS, read_entries, read_table
+from replidict.cli.formats.input_limits import check_size, encode_within, long_ints
 from replidict.cli.formats.json_files import duplicate_key
 from replidict.cli.formats.source import FileEntry, InvalidFile, read_chunks
 from replidict.cli.formats.sqlite_tables import is_database, open_table
@@ -167,7 +166,7 @@ def _encoding(name: str) -> str:
     "--format", "file_format", type=click.Choice(FORMATS), metavar="NAME",
     help="json, toml, env, etcd or consul.  [default: detect]",
 )  # fmt: skip
-@click.option("--key", type=utf8, metavar="COLUMN", help="Read CSV or TSV, with the keys in this column.")
+@click.option("--key", type=utf8, metavar="COLUMN", help="The keys' column in CSV, TSV or a JSON array.")
 @click.option("--table", type=utf8, metavar="NAME", help="Read this table of a SQLite file.")
 @click.option("--encoding", type=_encoding, metavar="NAME", help="The file's encoding, such as cp1252, if not Unicode.")
 @as_json_option
@@ -193,7 +192,7 @@ def import_file(
     if file == "-" and sys.stdin is None:
         raise click.UsageError("standard input is closed: give a file")
     if key is not None and file_format is not None:
-        raise click.UsageError("--key reads a table, and --format another kind of file: give only one of them")
+        raise click.UsageError("--key detects CSV, TSV and JSON arrays without --format: give only one of them")
     if table is not None and file == "-":
         raise click.UsageError("--table can't read standard input: give the database's file")
     is_table = table is not None or (file != "-" and is_database(Path(file)))
@@ -206,10 +205,15 @@ def import_file(
         try:
             if is_table:
                 with open_table(Path(file), table, key) as source, long_ints():
+                    if source.advice:
+                        _hint(f"{source.advice}. Here, its rows are imported as they are")
                     _check(checked.add(source.entries(text_keys=bool(prefix)), prefix, limits), source.done)
             else:
                 with click.open_file(file, "rb") as stream, long_ints():
-                    entries = _read_text(stream, limits, file, file_format, key, encoding)
+                    if key is None:
+                        entries = read_entries(stream, limits, file, file_format, encoding)
+                    else:
+                        entries = read_table(read_chunks(stream, encoding), limits, key, _hint, text_keys=bool(prefix))
                     _check(checked.add(entries, prefix, limits), _position_in(stream))
         except MemoryError as error:
             raise Failure(f"{name}: not enough memory to read it: split it. Nothing was changed") from error
@@ -226,14 +230,6 @@ def import_file(
                 revision = _write(client, checked)
             result: dict[str, object] = {"keys": checked.count, "revision": revision}
             print_result(as_json, result, f"{name}: {counted(checked.count, 'key')}, revision {revision}")
-
-
-def _read_text(
-    file: IO[bytes], limits: msg.LimitsAnswer, name: str, file_format: str | None, key: str | None, encoding: str | None
-) -> Iterator[FileEntry]:
-    if key is None:
-        return read_entries(file, limits, name, file_format, encoding)
-    return read_csv(read_chunks(file, encoding), longest_entry(limits), key, _hint)
 
 
 def _hint(text: str) -> None:

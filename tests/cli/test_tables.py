@@ -137,6 +137,51 @@ def test_a_row_that_resembles_a_header_is_data(data, rows):
 
 
 @pytest.mark.parametrize(
+    "data",
+    [
+        "user,role\nann,user\nbob,admin\n",
+        "access level,user\nuser,ann\n",
+        "user,role\n\nann,user\n\nbob,admin\n",
+        "user,role\nbob,admin\n\nann,user\ncy,admin\n",
+        "user,role\nbob,admin\nann,user\n007,admin\n",
+        "user,2025,2026\nann,user,admin\n",
+        "user,team,sort by,then by\nann,red,team,user\n",
+    ],
+)
+def test_another_column_may_hold_the_name_of_the_keys_column(data):
+    """A table of users may have the role "user"."""
+    assert read(data, "user") == {row.pop("user"): row for row in csv.DictReader(io.StringIO(data))}
+
+
+@pytest.mark.parametrize("indent", [None, 2])
+def test_a_json_array_of_records_is_a_table(node, indent):
+    """`import --key` reads a JSON array like a SQLite table: values keep their types, and so do keys without a
+    prefix."""
+    text = json.dumps([{"id": 1, "tags": ["new"]}, {"id": "b"}], indent=indent).encode()
+    stdout_of(node, "import", "-", "--key", "id", given=text)
+    stdout_of(node, "import", "-", "--key", "id", "--prefix", "u/", given=text)
+    assert node.snapshot(linearizable=True) == {1: {"tags": ["new"]}, "b": {}, "u/1": {"tags": ["new"]}, "u/b": {}}
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ('[{"id": 1}, {"uid": 2}]', "record 2: it has no field 'id'. Did you mean 'uid'?"),
+        ('[{"id": null}]', "record 1: the key is missing"),
+        ('[{"id": [1]}]', "[1]: "),
+        ('[{"id": 1}, {"id": 1}]', "duplicate key 1"),
+        ('[{"id": 1}, 2]', "only objects"),
+        ('[{"id": 1}, {"id"', "cut off"),
+        ('{"id": 1, "a": 2}\n{"id": 2, "a": 3}', "put the records into one array"),
+    ],
+)
+def test_wrong_json_records_are_refused(node, text, why):
+    """If JSON can't be read as a table, `import --key` says why, and writes nothing."""
+    assert why in run(node, "import", "-", "--key", "id", given=text.encode()).stderr
+    assert not node.snapshot(linearizable=True)
+
+
+@pytest.mark.parametrize(
     ("data", "line"),
     [
         ("Prices by region, sku\n\nsku,price\ntea,3\n", 3),
@@ -144,7 +189,8 @@ def test_a_row_that_resembles_a_header_is_data(data, rows):
         ("sku,Prices\nsku,name,price\ntea,Tea,3\n", 2),
         ("sku,2026-03-31\nCurrency,EUR\n\nsku,Amount\ntea,3\n", 4),
         ("sku,2026-03-31\nCurrency,EUR\nsku,Amount\ntea,3\n", 3),
-        ("Sorted by,sku\nDate,2026-01-01\nsku,price\ntea,3\n", 3),
+        ("Sorted by,sku\nDate,2026-01-01\n\nsku,price\ntea,3\n", 4),
+        ("sku,name,price\ntea,Tea,3\nstock,sku,name\n4,mug,Mug\n", 3),
         ("Sorted by,sku\n\nsku,name\n\ntea,Tea\n", 3),
         ("sku,a,b\ntea,3,4\n\ufeffsku,b,a\nmug,4,3\n", 3),
         ("sku,price\ntea,3\nSKU,Price\nmug,4\n", 3),
@@ -152,7 +198,7 @@ def test_a_row_that_resembles_a_header_is_data(data, rows):
         ("sku,name,price\ntea,Tea,3\nsku,name,stock\nmug,Mug,4\n", 3),
         ("sku,price\n" + "tea,3\n" * 200 + "\nsku,2026\nmug,4\n", 203),
     ],
-    ids=range(12),
+    ids=range(13),
 )
 def test_a_second_header_is_refused(data, line):
     """A CSV file in which two lines look like headers is refused, and the error names both. The first may be a title,
@@ -266,9 +312,11 @@ def test_the_encoding_can_be_named(node, text, words, encoding):
 
 
 @pytest.mark.parametrize("files", [["shop.db"], ["shop.db", "shop.db-wal"], ["shop.db", "shop.db-shm", "shop.db-wal"]])
-def test_a_database_in_wal_mode_is_read_whole_and_its_folder_is_left_alone(node, tmp_path, files):
-    """`import` reads all rows of a SQLite database in WAL mode, whichever of its `-wal` and `-shm` files exist, and
-    neither adds nor removes a file in its folder."""
+@pytest.mark.parametrize("is_writable", [True, False])
+def test_a_database_in_wal_mode_is_read_whole(node, monkeypatch, files, is_writable):
+    """`import` reads all rows of a SQLite database in WAL mode, whichever of its `-wal` and `-shm` files exist. It
+    needs no new file in a folder that is not writable."""
+    monkeypatch.setattr(os, "access", lambda path, mode: is_writable or mode != os.W_OK)
     with closing(sqlite3.connect("shop.db")) as db:
         db.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t(k, v); INSERT INTO t VALUES ('a', 1)")
         if len(files) == 1:
@@ -278,12 +326,21 @@ def test_a_database_in_wal_mode_is_read_whole_and_its_folder_is_left_alone(node,
             shutil.copy(name, "copy")
     stdout_of(node, "import", "copy/shop.db", "--table", "t", "--key", "k")
     assert node.snapshot(linearizable=True) == {"a": {"v": 1}}
-    assert sorted(os.listdir("copy")) == files
+    assert is_writable or sorted(os.listdir("copy")) == files
 
 
-def test_a_database_whose_program_starts_meanwhile_is_refused(node):
+def test_a_running_site_may_write_during_the_import(node):
+    """A site that opens a connection for each request, as Django does, doesn't disturb the import of a table."""
+    run_sql("PRAGMA journal_mode = WAL; CREATE TABLE t AS SELECT 'ann' AS k; CREATE TABLE visits(page)")
+    with open_table(Path("shop.db"), "t", "k") as table:
+        run_sql("INSERT INTO visits VALUES (zeroblob(10000))")
+        assert [entry.key for entry in table.entries(text_keys=False)] == ["ann"]
+
+
+def test_a_database_that_changes_in_a_read_only_folder_is_refused(node, monkeypatch):
     """If another program changes a SQLite database while `import` reads it without locks, the import is refused,
     because the rows could be from different moments."""
+    monkeypatch.setattr(os, "access", lambda path, mode: mode != os.W_OK)
     run_sql("PRAGMA journal_mode = WAL; CREATE TABLE t(k, v)")
     with pytest.raises(InvalidFile, match="has changed it"), open_table(Path("shop.db"), "t", "k"):
         run_sql("INSERT INTO t VALUES ('a', zeroblob(10000))")
@@ -296,10 +353,16 @@ def test_a_store_of_pickles_is_refused_with_the_way_to_copy_it(node):
     with diskcache.Cache("cache") as cache, shelve.open("own") as own, shelve.Shelf(dbm.dumb.open("dumb")) as dumb:
         for store in (cache, own, dumb):
             store["a"] = [1]
-    lines = ["shop.db", "shop.db --table unnamed --key key", "cache/cache.db --table Cache --key key", "cache/cache.db"]
-    for line in [*lines, *glob.glob("own*"), "dumb.dat", "dumb.dir"]:
+    for line in ["shop.db", "cache/cache.db", *glob.glob("own*"), "dumb.dat", "dumb.dir"]:
         assert "examples/copy_store.py" in run(node, "import", *line.split()).stderr, line
     assert not node.snapshot(linearizable=True)
+
+
+def test_a_named_table_of_pickles_is_imported_with_a_hint(node):
+    """A program may unpickle the values itself, so `--table` imports them as bytes."""
+    run_sql(f"CREATE TABLE models(key, value); INSERT INTO models VALUES ('a', x'{pickle.dumps(1).hex()}')")
+    assert "examples/copy_store.py" in run(node, "import", "shop.db", "--table", "models", "--key", "key").stderr
+    assert node.snapshot(linearizable=True) == {"a": {"value": pickle.dumps(1)}}
 
 
 def test_a_backup_is_refused_with_the_way_to_restore_it(node):

@@ -14,13 +14,14 @@ examples are for `--key sku`:
 | Below a header that has only the name                         | `sku`             | data                  |
 | Is the header again                                           | `sku,price`       | left out              |
 | Has the header's names in another order or case               | `Price,SKU`       | a second header       |
-| Has the name, and another of the header's names               | `sku,price,stock` | a second header       |
 | Has the name, and more or fewer cells than the header         | `sku,a,b`         | a second header       |
+| Has the name in another column, among the header's names      | `price,sku,stock` | a second header       |
+| Has the name in another column, set apart from a title        | `name,sku`        | a second header       |
+| Has the name in another column                                | `tea,sku`         | data, with a hint     |
+| Has the name, and another of the header's names               | `sku,price,stock` | a second header       |
 | Has the name, after an empty row and right above a filled one | `sku,2026`        | a second header       |
 | Has the name and a number                                     | `sku,3`           | data, with a hint     |
 | Has the name, below a header with a number                    | `sku,name`        | a second header       |
-| Has the name in another column, right below the header        | `name,sku`        | a second header       |
-| Has the name in another column, above a row with a number     | `name,sku`        | a second header       |
 | Has the name, or the key `Total`                              | `Total,7`         | data, with a hint     |
 | Any other                                                     | `tea,3`           | data                  |
 
@@ -179,6 +180,8 @@ def _without_header(readings: list[list[_Row]], key: str) -> InvalidFile:
     rows = [row for reading in readings for row in reading if row.text.strip(f"{SEPARATORS} \r\n") and row.filled]
     if not rows:
         return InvalidFile("it is empty")
+    if rows[0].text.lstrip().startswith("{"):
+        return InvalidFile("this looks like JSON: leave out --key, or put the records into one array, as `jq -s` does")
     # The header is probably the first of the rows with the most common shape.
     shapes = Counter((row.separator, len(row.filled)) for row in rows if len(row.filled) > 1)
     likely_header = max(rows, key=lambda row: (shapes[row.separator, len(row.filled)] > 1, len(row.filled)))
@@ -251,22 +254,27 @@ def _is_second_header(row: _Row, above: _Row, below: _Row, header: _Row, spellin
         return True
     names = _names_in(row)
     header_names = _names_in(header)
-    key_column = next((index for index, name in enumerate(names) if name in spellings), None)
-    if key_column is None:  # every other kind of header has the name of the key's column
+    if spellings.isdisjoint(names):  # every other kind of header has the name of the key's column
         return False
-    other_shared_names = set(row.filled).intersection(header.filled) - spellings
-    has_other_width = len(names) > len(header_names) or len(row.cells) < len(header_names)
+    if len(names) > len(header_names) or len(row.cells) < len(header_names):
+        return True
+    key_column = next(index for index, name in enumerate(header_names) if name in spellings)
+    key = row.cells[key_column].strip()
+    shared_names = set(row.filled).intersection(header.filled)
     begins_block = above.next_line < row.line and row.next_line == below.line  # an empty row is only above it
-    if other_shared_names or has_other_width or begins_block:
-        return True
+    if key in spellings:
+        has_data_above = _has_number(header) and not _has_number(row)
+        return bool(shared_names - spellings) or begins_block or has_data_above
 
-    # Otherwise, numbers decide, because they suggest data: in this row, in the supposed header, or in the row below.
-    if _has_number(row):
-        return False
-    if _has_number(header):
+    # Another column has the name. That is common in data, such as the role "user" in a table of users.
+    if key in shared_names or 2 * len(shared_names) > len(header.filled):  # the columns are swapped
         return True
-    is_in_other_column = header_names[key_column] not in spellings
-    return is_in_other_column and (above is header or _has_number(below))
+    may_be_title = key_column > 0 and " " in header_names[0]  # such as "Prices by region, sku"
+    if above is not header:
+        return may_be_title and begins_block
+    spaced = f"{header.separator} "
+    is_set_apart = header.next_line < row.line or (spaced in header.text and spaced not in row.text)
+    return begins_block or (may_be_title and is_set_apart)
 
 
 def _has_number(row: _Row) -> bool:

@@ -12,16 +12,17 @@ Rules:
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import chain
 from pathlib import PurePath
 from typing import IO
 
+from replidict.cli.formats.csv_files import read_csv
 from replidict.cli.formats.dotenv import read_dotenv
 from replidict.cli.formats.exports import is_export, read_export
 from replidict.cli.formats.input_limits import MAX_DOCUMENT, longest_entry
-from replidict.cli.formats.json_files import parse_json, read_object
+from replidict.cli.formats.json_files import parse_json, read_object, read_records
 from replidict.cli.formats.other_stores import is_consul, is_etcd, read_consul, read_etcd, refuse_envelope
 from replidict.cli.formats.source import (
     FileEntry,
@@ -72,6 +73,9 @@ _JSON = re.compile(r"""\s*+(?:\{|/[/*]|\[(?:[ \t]*+\n|\s*+(?:[{\]]|\Z|\[\s*+[\[{
 _JSON_LIST_OF_ONE = re.compile(r"""\s*+\[+[ \t]*+(?:"[^"\n]*+"|[\d.-]++|true|false|null)\s*+\]++\s*+\Z""")
 """A whole file such as `["alice"]`, which is also valid TOML: the header of an empty table."""
 
+_JSON_RECORDS = re.compile(r'\s*+\[\s*+(?:\{\s*+["}]|\]\s*+\Z)')
+"""How a JSON array of objects begins, or an empty array."""
+
 _ENV = re.compile(rf"{_COMMENTS}(?:export[ \t]++\w|[A-Z_][A-Z0-9_]*+=)")
 """How a typical `.env` file begins."""
 
@@ -113,6 +117,18 @@ def read_entries(
     if file_format is not None or _JSON.match(text):
         return _read_json(text, file_format)
     return _read_by_name(text, longest, name)
+
+
+def read_table(
+    chunks: Iterator[str], limits: LimitsAnswer, key: str, hint: Callable[[str], object], *, text_keys: bool
+) -> Iterator[FileEntry]:
+    """Read CSV, TSV or a JSON array of records, whose column `key` has the keys. Raises `InvalidFile`."""
+    beginning = next(chunks)
+    chunks = chain([beginning], chunks)
+    longest = longest_entry(limits)
+    if _JSON_RECORDS.match(beginning):
+        return read_records(join_chunks(chunks, max(MAX_DOCUMENT, longest)), key, text_keys)
+    return read_csv(chunks, longest, key, hint)
 
 
 def _read_by_name(text: str, longest: int, name: str) -> Iterator[FileEntry]:

@@ -13,6 +13,7 @@ from replidict.cli.formats.exports import BEGIN, END, MARK
 from replidict.cli.formats.input_limits import TOO_DEEP, TOO_MANY_DIGITS, is_cut_off
 from replidict.cli.formats.source import FileEntry, InvalidFile, line_at
 from replidict.cli.formats.strict import DuplicateMember, InexactNumber, exact_float, unique_members
+from replidict.cli.formats.tables import entry_of_row, existing_name
 from replidict.errors import brief
 
 _parser = json.JSONDecoder(object_pairs_hook=unique_members, parse_float=exact_float)
@@ -97,7 +98,10 @@ def read_object(value: Any, line: int, first: bool) -> Iterator[FileEntry]:
     """Return the members of a top-level object as entries. `first` says whether the file begins with this object.
     Raises `InvalidFile` if the value is not an object, or is part of a damaged export."""
     if type(value) is list and first:
-        raise InvalidFile("it is a JSON list: write one object with keys and values, or one on each line")
+        raise InvalidFile(
+            "it is a JSON list: write one object with keys and values, or one on each line. "
+            "For a list of records, pass --key FIELD"
+        )
     if type(value) is not dict:
         raise InvalidFile(f"{brief(value)} is not a JSON object with keys and values", line)
     if value.keys() == {MARK}:
@@ -106,6 +110,18 @@ def read_object(value: Any, line: int, first: bool) -> Iterator[FileEntry]:
         hint = f'"key" is stored as a key. For an exported entry, put the line {json.dumps(BEGIN)} before it'
         click.echo(f"Hint: {hint}", err=True)
     return (FileEntry(line, key, member) for key, member in value.items())
+
+
+def read_records(text: str, key: str, text_keys: bool) -> Iterator[FileEntry]:
+    """Read an array of objects as a table. `text_keys` is as for `entry_of_row`. Raises `InvalidFile`."""
+    for line, records in parse_json(text):
+        if type(records) is not list or any(type(record) is not dict for record in records):
+            raise InvalidFile("--key needs a JSON array that has only objects", line)
+        for number, record in enumerate(records, 1):
+            try:
+                yield entry_of_row(record, existing_name("field", key, record), text_keys)
+            except (InvalidFile, ValueError) as error:
+                raise InvalidFile(f"record {number:,}: {error}") from error
 
 
 def _why_export_is_unreadable(mark: dict[str, Any], first: bool) -> str:

@@ -6,6 +6,7 @@ sqlite-utils is imported only when it is needed, because it imports pandas and N
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import sqlite3
 from collections.abc import Iterable, Iterator
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from replidict.cli.formats.exports import entry_of, fields_of, from_line
 from replidict.cli.formats.source import COPY_STORE, PICKLES, SQLITE, FileEntry, InvalidFile
-from replidict.cli.formats.tables import name_among, no_such
+from replidict.cli.formats.tables import entry_of_row, existing_name
 from replidict.errors import ReplidictError, brief
 from replidict.messages import client_messages as msg
 from replidict.runtime.operating_system import sqlite_uri, sync
@@ -64,12 +65,6 @@ def _header_of(path: Path) -> bytes:
         return file.read(100)
 
 
-def _existing(what: str, name: str, present: list[str]) -> str:
-    if (found := name_among(present, name)) is None:
-        raise no_such(what, name, present)
-    return found
-
-
 def _columns_of(db: Database, table: str) -> list[str]:
     # Unlike `Table.columns`, this includes generated columns.
     return [column["name"] for column in db.query("SELECT name FROM pragma_table_xinfo(?) WHERE hidden != 1", [table])]
@@ -79,15 +74,16 @@ def _has_exported_columns(db: Database, table: str) -> bool:
     return set(_columns_of(db, table)).issuperset(COLUMNS)
 
 
-def _refuse_pickles(db: Database, table: str) -> None:
-    """Raise `InvalidFile` if this is the table of a diskcache, a shelve or a sqlitedict."""
+def _advice_on_pickles(db: Database, table: str) -> str | None:
+    """Say how to copy a table that seems to belong to a diskcache, a shelve or a sqlitedict."""
     columns = _columns_of(db, table)
     if _DISKCACHE.issubset(columns):
-        raise InvalidFile(f"this is a diskcache, {COPY_STORE}")
+        return f"this looks like a diskcache, {COPY_STORE}"
     if columns == ["key", "value"]:
         for row in db[table].rows_where(limit=1):
             if isinstance(row["value"], bytes) and row["value"].startswith(PICKLES) and row["value"].endswith(b"."):
-                raise InvalidFile(f"this is a shelve or a sqlitedict, {COPY_STORE}")
+                return f"this looks like a shelve or a sqlitedict, {COPY_STORE}"
+    return None
 
 
 class SourceTable:
@@ -107,15 +103,16 @@ class SourceTable:
                 )
             for table in db.table_names():
                 with suppress(sqlite3.OperationalError):  # a virtual table, whose module is missing
-                    _refuse_pickles(db, table)
+                    if advice := _advice_on_pickles(db, table):
+                        raise InvalidFile(advice)
             listed = ", ".join(map(brief, tables)) or "none"
             raise InvalidFile(f"this is an SQLite database: pass --table NAME and --key COLUMN. Its tables: {listed}")
-        name = _existing("table", name, tables)
-        _refuse_pickles(db, name)
+        name = existing_name("table", name, tables)
+        self.advice = _advice_on_pickles(db, name)
         has_exported_columns = _has_exported_columns(db, name)
         if key is None and not has_exported_columns:
             raise InvalidFile(f"--table needs --key COLUMN: name the column of {brief(name)} that has the keys")
-        self._key = _existing("column", key or "key", _columns_of(db, name))
+        self._key = existing_name("column", key or "key", _columns_of(db, name))
         self._is_export = has_exported_columns and self._key == "key"
         self._table = db[name]
         self._row_count = self._table.count
@@ -132,16 +129,10 @@ class SourceTable:
             for row in self._table.rows:
                 self._rows_read += 1
                 try:
-                    entry = _exported_entry(row) if self._is_export else self._entry_of(row, text_keys)
+                    entry = _exported_entry(row) if self._is_export else entry_of_row(row, self._key, text_keys)
                 except ValueError as error:
                     raise InvalidFile(f"row {self._rows_read:,}: {error}") from error
                 yield entry
-
-    def _entry_of(self, row: dict[str, Any], text_keys: bool) -> FileEntry:
-        key = row.pop(self._key)
-        if key is None or (isinstance(key, str) and not key.strip()):
-            raise ValueError(f"the key is missing: the column {brief(self._key)} is empty")
-        return FileEntry(None, str(key) if text_keys and isinstance(key, int) else key, row)
 
 
 def _exported_entry(row: dict[str, Any]) -> FileEntry:
@@ -159,7 +150,7 @@ def _exported_entry(row: dict[str, Any]) -> FileEntry:
 
 @contextmanager
 def open_table(path: Path, name: str | None, key: str | None) -> Iterator[SourceTable]:
-    """Open a table without changing its database or its folder. Raises `InvalidFile`."""
+    """Open a table without changing its database. Raises `InvalidFile`."""
     with _uri_for_reading(path.resolve()) as uri:
         with _as_invalid():
             connection = sqlite3.connect(uri, uri=True)
@@ -171,15 +162,15 @@ def open_table(path: Path, name: str | None, key: str | None) -> Iterator[Source
 
 @contextmanager
 def _uri_for_reading(path: Path) -> Iterator[str]:
-    """Yield a URI with which SQLite reads a database, and creates no file beside it.
+    """Yield a URI with which SQLite reads a database.
 
-    In WAL mode, even a reader creates the files `-wal` and `-shm`, unless a running or killed program has left them. So
-    a database that lacks them is read without locks, and is refused if a program has changed it meanwhile.
+    In WAL mode, SQLite's locks need the files `-wal` and `-shm`. If those are missing and can't be created, the
+    database is read without locks, and is refused if a program has changed it meanwhile.
     """
     log = Path(f"{path}-wal")
     is_in_wal_mode = _header_of(path)[18:19] == b"\x02"
-    # A plain read-only connection creates no files if it needs none, or if they exist already.
-    if not is_in_wal_mode or (log.exists() and Path(f"{path}-shm").exists()):
+    has_lock_files = log.exists() and Path(f"{path}-shm").exists()
+    if not is_in_wal_mode or has_lock_files or os.access(path.parent, os.W_OK):
         yield f"{sqlite_uri(path)}?mode=ro"
         return
     before = _versions_of(path, log)

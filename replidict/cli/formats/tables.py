@@ -1,11 +1,12 @@
-"""What CSV files and SQLite tables have in common: one of their columns has the keys."""
+"""What CSV files, JSON arrays and SQLite tables have in common: one of their columns has the keys."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from difflib import get_close_matches
+from typing import Any
 
-from replidict.cli.formats.source import InvalidFile
+from replidict.cli.formats.source import FileEntry, InvalidFile
 from replidict.errors import brief
 
 
@@ -16,6 +17,13 @@ def name_among(present: Collection[str], name: str) -> str | None:
     return next((each for each in present if each.casefold() == name.casefold()), None)
 
 
+def existing_name(what: str, name: str, present: Collection[str]) -> str:
+    """Like `name_among`, but raises `InvalidFile` if there is no such name."""
+    if (found := name_among(present, name)) is None:
+        raise no_such(what, name, present)
+    return found
+
+
 def no_such(what: str, name: str, present: Iterable[str]) -> InvalidFile:
     """Return the error for a column or a table that doesn't exist."""
     by_lower_case = {each.lower(): each for each in present}
@@ -23,3 +31,11 @@ def no_such(what: str, name: str, present: Iterable[str]) -> InvalidFile:
     guess = f" Did you mean {brief(by_lower_case[similar[0]])}?" if similar else ""
     listed = ", ".join(map(brief, by_lower_case.values())) or "none"
     return InvalidFile(f"it has no {what} {brief(name)}.{guess} It has {listed}")
+
+
+def entry_of_row(row: dict[str, Any], column: str, text_keys: bool) -> FileEntry:
+    """Take the key out of a row. With `text_keys`, an integer becomes a string. Raises `ValueError` if it has none."""
+    key = row.pop(column, None)
+    if key is None or (isinstance(key, str) and not key.strip()):
+        raise ValueError(f"the key is missing: the column {brief(column)} is empty")
+    return FileEntry(None, str(key) if text_keys and isinstance(key, int) else key, row)
