@@ -34,7 +34,6 @@ _EXACT = ("secret", "prefix", "copy", "leader", "archive")
 _BURIED = re.compile(r"[?;&,\s](\w+)=")
 
 _ARCHIVE_WITH_OPTIONS = re.compile(r"\barchive=(?i:(?!file\b|local\b)[\w+.-]{2,}(:|%3A)(/|%2F){2})[^&#?]*\?[^&#]*")
-_FOLDER_OF_ARCHIVE = re.compile(r"\barchive=[^&#?;,\s]*/[\w.-]*token=")
 
 
 def _without_archive_options(url: str) -> str:
@@ -44,9 +43,9 @@ def _without_archive_options(url: str) -> str:
 
 def has_token(url: str) -> bool:
     """Whether a URL seems to give an access token, in the right place or not. An archive may have `token=` among its
-    options, or in the name of a folder."""
-    own = _FOLDER_OF_ARCHIVE.sub("", _without_archive_options(url))
-    return f"token={PREFIX}" in url or re.search(r"\Wtoken(_file)?=[^&]", own) is not None
+    options, and so may the name of a folder or a prefix."""
+    setting = re.search(r"([?;&,#\s]token|\Wtoken_file)=[^&]", _without_archive_options(url))
+    return f"token={PREFIX}" in url or setting is not None
 
 
 def warn_of_mistakes(url: str) -> None:

@@ -1,6 +1,7 @@
 """`--node` with a directory, or with the URL of an adapter."""
 
 import json
+import shutil
 import subprocess
 import sys
 
@@ -233,6 +234,12 @@ def test_a_command_never_runs_without_the_credentials_in_its_url(tmp_path, rest)
 def test_a_command_takes_a_url_whose_archive_has_a_token(stopped, archive):
     """A command accepts a URL whose `archive=` value has a token that belongs to the archive."""
     assert stdout_of(f"replidict://{stopped}?archive={archive}", "get", "k").strip() == "v"
+
+
+def test_a_folder_may_be_named_like_a_token(stopped, tmp_path):
+    """A command doesn't take the folder `token=ETH` for a misplaced access token."""
+    folder = shutil.copytree(stopped, tmp_path / "token=ETH")
+    assert stdout_of(f"replidict://{folder}", "get", "k").strip() == "v"
 
 
 @pytest.mark.filterwarnings("default:.*replidict's URL")
