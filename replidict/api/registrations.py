@@ -23,6 +23,7 @@ from typing import Any, Generic, Self
 from replidict.api.core import DictCore, Unpicklable, V
 from replidict.calls.arguments import ttl_of
 from replidict.calls.operations import PLAIN, Modifiers
+from replidict.calls.stale_writes import check_values
 from replidict.errors import (
     HistoryLost,
     LeaseLost,
@@ -270,6 +271,7 @@ class BaseRegistration(Unpicklable, Generic[V]):
         self._copy = core.copy
         self._timeout = core.timeout
         self._operations = core.operations
+        self._keyspace = core.keyspace
         self._key = key
         self._process = os.getpid()
         self._keeper = _Keeper(core, key, ttl_of(ttl))
@@ -286,6 +288,7 @@ class BaseRegistration(Unpicklable, Generic[V]):
         """Store the first value. If that fails or times out, close the registration, so that no key is left behind."""
         try:
             yield from waiter.until_loaded(self._timeout)
+            yield from check_values(waiter, self._keyspace, [(self._keyspace.encode(self._key), None)], self._timeout)
             # The stored item, if its unknown fields must be kept.
             present = yield from self._operations.fetch_unknown(waiter, self._key, self._timeout)
             if not (yield from self._store(waiter, value, present)):

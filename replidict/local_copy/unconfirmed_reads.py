@@ -11,7 +11,7 @@ from replidict.fsm.values.equality import canonical_key
 
 KEYS_MAX = 100_000
 PREFIXES_MAX = 1000
-"""How many keys and prefixes are remembered. A program that reads more is taken to have read everything."""
+"""How many keys and prefixes are remembered. A program that reads more is taken to have listed everything."""
 
 
 class UnconfirmedReads:
@@ -21,6 +21,7 @@ class UnconfirmedReads:
         self._shown = shown
         self._keys: dict[Hashable, int] = {}
         self._prefixes: dict[str, int] = {}
+        self._empty_prefixes: set[str] = set()
         self._fell_back_at = 0
 
     def fall_back(self) -> None:
@@ -38,16 +39,28 @@ class UnconfirmedReads:
         """Note that the keys with a prefix are being listed or counted. "" includes the keys that are not str."""
         self._prefixes[prefix if len(self._prefixes) < PREFIXES_MAX else ""] = self._shown.revision
 
+    def note_empty(self, prefix: str) -> None:
+        """Note that the count of a prefix was 0. That is like looking up each key with the prefix."""
+        if len(self._empty_prefixes) < PREFIXES_MAX:
+            self._empty_prefixes.add(prefix)
+
     def so_far(self) -> UnconfirmedReads:
         """Return a copy, which later reads don't change."""
         reads = copy(self)
         reads._keys = self._keys.copy()
         reads._prefixes = self._prefixes.copy()
+        reads._empty_prefixes = self._empty_prefixes.copy()
         return reads
 
     def include(self, encoded: bytes) -> bool:
         """Whether the program has read an encoded key, as present or absent."""
         return self._revision_seen(encoded) is not None
+
+    def has_looked_up(self, encoded: bytes) -> bool:
+        """Whether the program has asked about this very key, and has not only listed or counted it among others."""
+        key = canonical_key(encoded)
+        text = key if isinstance(key, str) else ""
+        return key in self._keys or text.startswith(tuple(self._empty_prefixes))
 
     def has_missed(self, item: Item) -> bool:
         """Whether the program has read the key of an item, but only before the item was written."""
