@@ -346,9 +346,10 @@ class RemoteCopy(DictCopy):
         """Tell the node about this process's watchers and writes, and what it has applied."""
         times = self.statistics.times()
         queued = self.proposals.queued
-        if times or queued or self._reported_queued or self.prefixes is None:  # the node knows the rest
+        needs_leader = not self.has_leader and self.clock() >= self.leader_needed_at
+        if times or queued or needs_leader or self._reported_queued or self.prefixes is None:  # the node knows the rest
             self._reported_queued = queued
-            self.link.post(msg.Report(self.history.watchers, times, self.machine.applied_index, queued))
+            self.link.post(msg.Report(self.history.watchers, times, self.machine.applied_index, queued, needs_leader))
 
     @override
     def stop(self, failure: ReplidictError) -> None:

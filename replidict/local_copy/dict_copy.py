@@ -198,6 +198,8 @@ class DictCopy(ABC):
         without that confirmation."""
         self.unconfirmed_reads: UnconfirmedReads | None = None
         """What the program has read from the unconfirmed copy, or None once the copy is confirmed."""
+        self.leader_needed_at = inf
+        """When a new founder must stop waiting for missing peers, so that a pending write has time to commit."""
         self._leader_wait = max(LEADER_WAIT, LEADER_WAIT_ELECTIONS * options.election_timeout)
         self._leader_wait_until = consensus.clock() + self._leader_wait
 
@@ -579,6 +581,11 @@ class DictCopy(ABC):
         """Return the time until which the first reads wait for a leader."""
         extra = 2 * self._leader_wait if self._is_bootstrapping() else 0.0
         return self._leader_wait_until + extra
+
+    def expect_write(self, seconds: float) -> None:
+        """Note that a write with this timeout begins to wait (see `leader_needed_at`). Any thread may call this."""
+        if self.unconfirmed_reads is not None and seconds > 0:
+            self.leader_needed_at = min(self.leader_needed_at, self.clock() + seconds / 3)
 
     def _is_bootstrapping(self) -> bool:
         """Whether a new node is connected to a majority. The first members of a cluster wait for the absent ones (see

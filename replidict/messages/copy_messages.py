@@ -230,6 +230,8 @@ class Report(_AttachMessage, frozen=True, tag=7):
     """The index of the last log entry that the process's copy includes."""
     queued_writes: Annotated[int, msgspec.Meta(ge=0, lt=2**32)] = 0
     """How many writes of the process wait to be sent."""
+    needs_leader: bool = False
+    """Whether the process's `leader_needed_at` has come, and there is no leader. Releases before 1.0.0 ignore it."""
 
 
 class Leave(_AttachMessage, frozen=True, tag=8):

@@ -9,7 +9,8 @@ Rules:
 2. It takes no part in elections until each peer is connected or has answered that it has no entries, but it waits for
    at most `FIRST_WAIT` seconds, and a third of the dict's timeout, so that the first write has time to commit. A
    refused connection is no answer, because that node may be restarting. The founder goes on asking afterwards. It
-   needn't wait if a connected member has entries, because its cluster exists already.
+   needn't wait if a connected member has entries, because its cluster exists already. It also stops waiting for silent
+   peers once a write has used a third of its own timeout, or another founder asks for its vote.
 3. An address is *taken* if its node has another cluster id, and has stored or applied entries. A node without entries
    doesn't count, or one founder with a typo would hold up all the others.
 4. While an address is taken, the founder takes no part in elections. Only a different answer from that address frees
@@ -86,10 +87,10 @@ class FounderCheck:
         self._engine.elections.is_held_back = False
         remove(self._path)
 
-    def step(self) -> None:
+    def step(self, *, is_write_waiting: bool) -> None:
         """Collect the peers' answers about their status, and ask again those that are not connected. Keep this founder
         out of elections while another cluster runs at a peer's address (`taken`), or while first answers are missing
-        (`awaited`)."""
+        (`awaited`). `is_write_waiting` says that a write has used a third of its timeout."""
         if self._is_needless():
             self._end()
             return
@@ -108,6 +109,8 @@ class FounderCheck:
                 self._calls[address] = self._status_at(address)
         if now >= self._wait_until:
             self.awaited = frozenset()  # stop waiting for the peers that have not answered
+        elif is_write_waiting or engine.elections.was_asked:
+            self.awaited &= self._members_with_entries
         engine.elections.is_held_back = bool(self.taken or self.awaited)
         if self.taken:
             engine.elections.step_down(engine.state.term)  # ignore votes that are still in flight

@@ -257,7 +257,7 @@ class RaftNode(DictCopy, EngineListener):
     def before_sending(self) -> None:
         """Let the parts of this node submit their writes and reads, so that the engine's full step sends them."""
         if self.founder_check is not None and not self.founder_check.is_over:
-            self.founder_check.step()
+            self.founder_check.step(is_write_waiting=self.clock() >= self.leader_needed_at)
         self.feature_level.step()
         self._limit_keeper.step()
         self.cluster_clock.step()

@@ -78,6 +78,8 @@ class Elections:
         self.is_held_back = False
         """Set while this founder must not create its cluster yet. This and `abstain` each keep the node out of
         elections, independently."""
+        self.was_asked = False
+        """Whether any node has asked this one for a vote or a pre-vote."""
         self._hurried_until = -inf  # see `_hurried`
         self._busy_at = -inf  # when this node was last too busy to read messages
         self._deadline = state.clock()  # of the election timer
@@ -299,6 +301,7 @@ class Elections:
     def on_request_vote(self, peer: Peer, message: RequestVote) -> None:
         """Answer a candidate's request for a vote or a pre-vote (figure 2, RequestVote). The answer is sent once this
         node's term and vote are on disk."""
+        self.was_asked = True
         asked = message.term + 1 if message.pre else message.term  # the term that the candidate wants to lead
         if self._ignores_candidate(message):
             granted = False

@@ -7,7 +7,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,7 @@ import pytest
 from replidict import NotCommitted, OutcomeUnknown, ReadTimeout, ReplicatedDict, StorageError
 from replidict.node.cluster import peer_lists
 from replidict.node.founder_check import TAKEN
-from tests.support.clusters import Dict, free_addresses, leader_of, node_of, wait_until
+from tests.support.clusters import Dict, free_addresses, leader_of, node_of, opener_for, wait_until
 from tests.support.platforms import needs_linux
 from tests.support.wire import SECRET
 
@@ -183,6 +183,40 @@ def test_the_wait_for_a_missing_founder_leaves_time_for_the_first_write(start: S
     _, d = (start(address, peers=addresses, timeout=1.5) for address in addresses[:2])
     d.set("key", "value", timeout=60)
     assert d["key"] == "value"
+
+
+def write_in_transaction(d, timeout):
+    with d.transaction(timeout=timeout) as t:
+        t["key"] = 1
+
+
+FIRST_WRITES = {
+    "set": lambda d, timeout: d.set("key", 1, timeout=timeout),
+    "set after a read": lambda d, timeout: d.set("key", d.get("key", timeout=0), timeout=timeout),
+    "transaction": write_in_transaction,
+    "transact": lambda d, timeout: d.transact(lambda t: t.set("key", 1), timeout=timeout),
+    "put": lambda d, timeout: d.queue("jobs/").put(1, timeout=timeout),
+    "lock": lambda d, timeout: d.lock("name").acquire(timeout=timeout),
+    "set_quota": lambda d, timeout: d.set_quota("cache/", "1MB", timeout=timeout),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("call", "is_attached"), [*((call, False) for call in FIRST_WRITES), ("set", True)])
+def test_a_write_with_a_short_timeout_ends_the_wait_of_both_founders(
+    start: Start, monkeypatch, request, call, is_attached
+) -> None:
+    """Two of three founders elect a leader for a write, although their own timeouts would let them wait on."""
+    monkeypatch.setattr("replidict.node.founder_check.FIRST_WAIT", 3600.0)
+    addresses = free_addresses(3)
+    start(addresses[0], peers=addresses, timeout=3600)
+    d = start(addresses[1], peers=addresses, timeout=3600)
+    if is_attached:
+        d = opener_for(d, node_of(d).engine.state.directory, "attached", timeout=3600)()
+        request.addfinalizer(d.close)
+    with suppress(NotCommitted, OutcomeUnknown, ReadTimeout):  # a busy machine may need longer
+        FIRST_WRITES[call](d, 1.0)
+    assert d.wait_ready(60)
 
 
 def test_a_silent_peer_does_not_hold_up_closing(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:

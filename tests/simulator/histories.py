@@ -72,6 +72,8 @@ class Search(NamedTuple):
     remounts: int = 1
     events: int = 0
     seed: int = 0
+    write_timeout: float | None = None
+    """If set, the last node of each step begins it with a pending write that has this timeout."""
 
 
 SEARCHES = [
@@ -79,6 +81,7 @@ SEARCHES = [
     *(Search(founders=5, steps=3, remounts=0, seed=seed) for seed in range(3)),
     *(Search(wipes=1, remounts=0, events=1, seed=seed) for seed in range(3)),
     *(Search(seed=seed) for seed in range(3)),
+    Search(steps=3, events=1, write_timeout=0.3),
 ]
 
 
@@ -159,6 +162,9 @@ class Story:
         self._partition(event if set(event) <= set(self.names) else "")
         self._start_only(nodes)
         started = self._running()
+        if self.search.write_timeout is not None:
+            self.machines[started[-1]].node.expect_write(self.search.write_timeout)
+            put(self.machines[started[-1]], 0)
         self._wait(0.05)
         self._wait(SETTLE, self._is_settled)
         writers = "".join(name for name in started if self._write(name))

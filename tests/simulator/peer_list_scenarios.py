@@ -83,6 +83,7 @@ def a_member_is_slow_to_refuse_two_empty_founders(site: Site) -> None:
     site.network.refuse_between([frozenset(addresses("ab")), frozenset(addresses("ac"))])
     site.wipe("b", "abc")
     site.wipe("c", "abc")
+    site.node("b").expect_write(1.0)  # this ends only the wait for silent peers
     site.wait(2.5)
     if site.node("b").engine.state.term:
         raise Violation("second cluster", "b and c have held an election before a could refuse them")

@@ -45,3 +45,24 @@ def test_founders_that_all_run_are_not_delayed() -> None:
         site.open("abc", "abc")
         site.elect("abc")
         assert site.loop.now < 1.5
+
+
+def test_a_pending_write_shortens_the_wait_to_a_third_of_its_timeout() -> None:
+    """Two of three founders wait that long, and then have a leader in time, although only one of them has a write."""
+    with new_site() as site:
+        site.open("ab", "abc")
+        site.node("a").expect_write(4.5)
+        site.wait(1.4)
+        assert site.node("a").engine.state.term == 0
+        site.elect("ab")
+        assert site.loop.now < 2.5
+
+
+@pytest.mark.slow
+def test_a_pending_write_creates_no_cluster_beside_another() -> None:
+    """An address at which another cluster runs still blocks the founders."""
+    with new_site() as site:
+        site.open("a")
+        site.open("bc", "abc")
+        site.node("b").expect_write(0.1)
+        site.elect_nobody("bc")

@@ -206,7 +206,9 @@ class CopyFeed(ABC, Generic[Served]):
                 self._handle_partial(process, message)
             case msg.Renew():
                 self._renew(process, message)
-            case msg.Report(watchers, times, applied, queued_writes):
+            case msg.Report(watchers, times, applied, queued_writes, needs_leader):
+                if needs_leader:
+                    self._node.leader_needed_at = self._node.clock()
                 process.queued_writes = queued_writes
                 process.watchers = watchers
                 if process.feed is not None:
