@@ -6,10 +6,11 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from threading import get_ident
 
 import pytest
 
-from replidict import NotCommitted, TransactionConflict
+from replidict import NotCommitted, ReplicatedDict, TransactionConflict
 from replidict.fsm.key_map import KeyMap
 from replidict.fsm.values.codec import encode_key
 from replidict.local_copy import unconfirmed_reads
@@ -19,13 +20,13 @@ from tests.support.internals import copy_of
 
 
 @contextmanager
-def stale_node_without_leader(root, missed, kind="own"):
+def stale_node_without_leader(root, missed, kind="own", known=("old", "unchanged")):
     """Yield a dict whose node has missed the `missed` values and has no leader, and the function `errors_of`. That
     function starts the given writes, starts a second node while they wait, and returns each write's error or None.
     """
     with cluster(root, options=QUICK, timeout=60) as nodes:
         addresses = [node.status().address for node in nodes]
-        nodes[0].update(dict.fromkeys(["old", "unchanged"], "old"))
+        nodes[0].update(dict.fromkeys(known, "old"))
         nodes[0].close()
         nodes[1].update(missed)
     with ExitStack() as stack:
@@ -37,9 +38,9 @@ def stale_node_without_leader(root, missed, kind="own"):
         d.get("anything", timeout=0)
 
         def errors_of(writes):
-            begun = []
+            begun = set()
             wait = copy_of(d).wait
-            copy_of(d).wait = lambda *arguments: begun.append(None) or wait(*arguments)
+            copy_of(d).wait = lambda *arguments: begun.add(get_ident()) or wait(*arguments)
             with ThreadPoolExecutor(len(writes)) as pool:
                 running = [pool.submit(write) for write in writes]
                 wait_until(lambda: len(begun) >= len(writes), "all writes are waiting")
@@ -76,11 +77,11 @@ def test_only_a_write_over_what_was_read_and_has_changed_is_refused(tmp_path, ki
             "get": lambda: d.update(harmless=1, get="mine"),
             "many": lambda: d.delete("many"),
             "counted/1": lambda: d.set("counted/1", "mine", ttl=60),
-            "scanned/1": lambda: d.delete("scanned/1"),
             "1": d.sub("cleared/").clear,
             (1, 2): lambda: d.set((1, 2), "mine"),
         }
         allowed = [
+            lambda: d.set("scanned/1", "mine"),
             lambda: d.set("unread", "mine"),
             lambda: d.set("unchanged", "mine"),
             lambda: d.set("absent", "mine"),
@@ -90,7 +91,7 @@ def test_only_a_write_over_what_was_read_and_has_changed_is_refused(tmp_path, ki
         errors = errors_of([*refused.values(), *allowed])
         assert [error and error.keys for error in errors] == [(key,) for key in refused] + [None] * len(allowed)
         assert "wait_ready()" in str(errors[0])
-        written = dict.fromkeys(["unread", "unchanged", "absent", "typed/1"], "mine")
+        written = dict.fromkeys(["scanned/1", "unread", "unchanged", "absent", "typed/1"], "mine")
         assert d.snapshot() == dict.fromkeys(keys, "new") | written
 
         # The copy is confirmed now, so a write that was refused before succeeds.
@@ -98,15 +99,98 @@ def test_only_a_write_over_what_was_read_and_has_changed_is_refused(tmp_path, ki
         wait_until(lambda: copy_of(d).unconfirmed_reads is None, "reads are no longer noted")
 
 
+def in_transaction(view):
+    with view.transaction() as t:
+        t["k"] = "mine"
+
+
+REFUSING = {
+    "set": lambda view: view.set("k", "mine"),
+    "__setitem__": lambda view: view.__setitem__("k", "mine"),
+    "update": lambda view: view.update(k="mine"),
+    "__ior__": lambda view: view.__ior__({"k": "mine"}),
+    "delete": lambda view: view.delete("k"),
+    "__delitem__": lambda view: view.__delitem__("k"),
+    "clear": lambda view: view.clear(),
+}
+DESTRUCTIVE = REFUSING | {
+    "set_many": lambda view: view.set_many({"k": "mine"}),
+    "delete_many": lambda view: view.delete_many(["k"]),
+    "pop": lambda view: view.pop("k"),
+    "popitem": lambda view: view.popitem(),
+    "expire": lambda view: view.expire("k", 0.001),
+    "register": lambda view: view.register("k", "mine").close(),
+    "transaction": in_transaction,
+    "transact": lambda view: view.transact(lambda t: t.set("k", "mine")),
+    "submit": lambda view: view.sub("", type=str, keep_unknown=True).submit("k", "mine").result(),
+}
+"""Every public call that overwrites or deletes a key, whatever it holds."""
+
+BASED_ON_CURRENT_DATA = "add compare_and_set edit increment replace revert set_if setdefault transfer"
+WRITING_NO_GIVEN_KEY = """
+    add_peer aio attach backup barrier break_lock close connect copy create_token get get_many items keys leader lease
+    lock locks members on_change on_stop queue queues quotas remove_peer restore revision revoke_token run_as_leader
+    scan semaphore set_quota snapshot status stream sub tokens transfer_leadership ttl update_token usage values
+    versioned wait_ready watch work
+"""
+
+READS = {
+    "lookup": lambda view: view["k"],
+    "count of 0": len,
+    "count": len,
+    "listing": lambda view: [*view, *view.items(), *view.values(), view.scan(), view.snapshot()],
+    "none": lambda view: None,
+}
+
+
+def test_no_destructive_call_is_missing():
+    """A new method must be sorted into one of the lists."""
+    public = {name for name in dir(ReplicatedDict) if not name.startswith("_")}
+    assert public - DESTRUCTIVE.keys() == {*BASED_ON_CURRENT_DATA.split(), *WRITING_NO_GIVEN_KEY.split()}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["own", "attached-none"])
+def test_each_destructive_call_after_each_kind_of_read(tmp_path, caplog, kind):
+    """Only `set`, `update`, `delete` and `clear` refuse, and only after a lookup or a count of 0. Any other write over
+    a missed value is made, and is logged if the key was read."""
+    cases = {f"{read}/{call}/": (read, call) for read in READS for call in DESTRUCTIVE}
+    missed = {f"{prefix}k": "new" for prefix in cases}
+    known = [key for key in missed if not key.startswith("count of 0")]
+    with stale_node_without_leader(tmp_path, missed, kind, known) as (d, errors_of):
+        for prefix, (read, _) in cases.items():
+            READS[read](d.sub(prefix))
+        errors = errors_of([partial(DESTRUCTIVE[call], d.sub(prefix)) for prefix, (_, call) in cases.items()])
+        kept = set()
+        for (prefix, (read, call)), error in zip(cases.items(), errors, strict=True):
+            is_refused = call in REFUSING and read in ("lookup", "count of 0")
+            assert isinstance(error, TransactionConflict) if is_refused else error is None, prefix
+            assert (f"'{prefix}k'" in caplog.text) == (read != "none" and not is_refused), prefix
+            if is_refused:
+                kept.add(f"{prefix}k")
+        wait_until(lambda: {key for key, value in d.items() if value == "new"} == kept, "the other writes are made")
+
+
+@pytest.mark.slow
+def test_submit_warns_once_without_waiting(tmp_path, caplog):
+    """`submit` returns at once, so it warns of a key that was read before it knows of a newer value."""
+    with stale_node_without_leader(tmp_path, {"old": "new"}) as (d, errors_of):
+        d.submit("unread", 1)
+        futures = [d.submit("old", d["old"] + "er") for _ in range(2)]
+        assert caplog.text.count("submit() may replace a newer value of 'old'") == 1
+        assert errors_of([d.barrier]) == [None]
+        assert futures[-1].result() and d["old"] == "older"
+
+
 @pytest.mark.slow
 def test_coroutines_are_refused_and_adapters_are_not(tmp_path):
-    """After listing a stale copy, which counts as reading all keys, an asyncio write over a missed value raises
+    """After a lookup in a stale copy, an asyncio write over a missed value raises
     `TransactionConflict`. An adapter's write is not refused, because its library would not expect that error.
     """
     from replidict.contrib.apscheduler import ReplidictJobStore  # the quick tests lack APScheduler
 
     with stale_node_without_leader(tmp_path, {"users": ["ann"], "apscheduler/job": "new"}) as (d, errors_of):
-        assert "users" not in list(d)
+        assert "users" not in d and "apscheduler/job" not in d
         jobs = ReplidictJobStore(d)
 
         async def write():
@@ -120,9 +204,9 @@ def test_coroutines_are_refused_and_adapters_are_not(tmp_path):
         assert d["users"] == ["ann"] and "apscheduler/job" not in d
 
 
-def test_a_snapshot_counts_as_a_read_if_the_program_gets_it(tmp_path):
+def test_a_snapshot_counts_as_a_read_if_the_program_gets_it(tmp_path, caplog):
     """A watch or listener with `snapshot=True` counts as a read of the stale copy, so a write over a missed value
-    raises `TransactionConflict`. A listener without a snapshot does not count.
+    is logged, or refused if the key was named. A listener without a snapshot does not count.
     """
     keys = ["watched/1", "heard", "not heard"]
     with stale_node_without_leader(tmp_path, dict.fromkeys(keys, "new")) as (d, errors_of):
@@ -131,7 +215,8 @@ def test_a_snapshot_counts_as_a_read_if_the_program_gets_it(tmp_path):
         d.on_change(id, "heard", snapshot=True).close()
         d.on_change(id, "not heard").close()
         errors = errors_of([partial(d.set, key, "mine") for key in keys])
-        assert [type(error) for error in errors] == [TransactionConflict, TransactionConflict, type(None)]
+        assert [type(error) for error in errors] == [type(None), TransactionConflict, type(None)]
+    assert "'watched/1'" in caplog.text and "'not heard'" not in caplog.text
 
 
 def test_a_program_does_not_conflict_with_its_own_write(tmp_path, monkeypatch):
