@@ -483,7 +483,7 @@ def is_called_by_program() -> bool:
     return not is_library(frame)
 
 
-_INTERFACE = ("replidict.api.", "replidict.aio.", "replidict.calls.", "replidict.local_copy.waiting")
+_INTERFACE = ("replidict.api.", "replidict.aio.", "replidict.calls.", "replidict.local_copy.waiting", "contextlib")
 
 
 def is_library(frame: FrameType) -> bool:

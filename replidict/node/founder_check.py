@@ -9,8 +9,7 @@ Rules:
 2. It takes no part in elections until each peer is connected or has answered that it has no entries, but it waits for
    at most `FIRST_WAIT` seconds, and a third of the dict's timeout, so that the first write has time to commit. A
    refused connection is no answer, because that node may be restarting. The founder goes on asking afterwards. It
-   needn't wait if a connected member has entries, because its cluster exists already. It also stops waiting for silent
-   peers once a write has used a third of its own timeout, or another founder asks for its vote.
+   stops waiting for silent peers once a write has used a third of its own timeout, or a peer asks for its vote.
 3. An address is *taken* if its node has another cluster id, and has stored or applied entries. A node without entries
    doesn't count, or one founder with a typo would hold up all the others.
 4. While an address is taken, the founder takes no part in elections. Only a different answer from that address frees
@@ -32,8 +31,8 @@ from replidict.storage.atomic_files import remove, write_atomically
 TAKEN = "taken"
 
 FIRST_WAIT = 3.0  # seconds
-FIRST_PAUSE = 0.2  # between two questions to an address during the first wait, in seconds
-LATER_PAUSE = 1.0  # the same after the first wait
+FIRST_PAUSE = 0.2  # between two questions to an address during the first wait or before an election, in seconds
+LATER_PAUSE = 1.0  # the same at other times
 
 StatusAt = Callable[[str], Call[Status]]
 """Begins to ask the node at an address for its status. The call ends in time, or fails with `ReplidictError`."""
@@ -98,7 +97,9 @@ class FounderCheck:
         now = engine.clock()
         if self._wait_until is None:
             self._wait_until = now + self._first_wait
-        pause = FIRST_PAUSE if now < self._wait_until else LATER_PAUSE
+        # A connected peer may grant its vote at any time, so the answers of the others must be recent.
+        may_be_elected = not self.taken and any(peer.connected for peer in engine.peers.values())
+        pause = FIRST_PAUSE if now < self._wait_until or may_be_elected else LATER_PAUSE
         for address, peer in engine.peers.items():
             if address in self._calls and self._calls[address].done():
                 self._on_result(address, self._calls.pop(address))
@@ -116,7 +117,7 @@ class FounderCheck:
             engine.elections.step_down(engine.state.term)  # ignore votes that are still in flight
 
     def _on_connected(self, address: str) -> None:
-        self.awaited = frozenset() if address in self._members_with_entries else self.awaited - {address}
+        self.awaited -= {address}
         self._note_reason(address)
         self._set_taken(self.taken - {address})
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from threading import get_ident
@@ -43,7 +43,7 @@ def stale_node_without_leader(root, missed, kind="own", known=("old", "unchanged
             copy_of(d).wait = lambda *arguments: begun.add(get_ident()) or wait(*arguments)
             with ThreadPoolExecutor(len(writes)) as pool:
                 running = [pool.submit(write) for write in writes]
-                wait_until(lambda: len(begun) >= len(writes), "all writes are waiting")
+                wait_until(lambda: len(begun) >= len(writes) or any(map(Future.done, running)), "all writes wait")
                 stack.enter_context(open_member(root, addresses, 1, options=QUICK))
             return [each.exception() for each in running]
 
@@ -122,16 +122,16 @@ DESTRUCTIVE = REFUSING | {
     "register": lambda view: view.register("k", "mine").close(),
     "transaction": in_transaction,
     "transact": lambda view: view.transact(lambda t: t.set("k", "mine")),
-    "submit": lambda view: view.sub("", type=str, keep_unknown=True).submit("k", "mine").result(),
+    "submit": lambda view: view.sub("k", type=str, keep_unknown=True).submit("", "mine").result(),
 }
 """Every public call that overwrites or deletes a key, whatever it holds."""
 
-BASED_ON_CURRENT_DATA = "add compare_and_set edit increment replace revert set_if setdefault transfer"
+BASED_ON_CURRENT_DATA = "add compare_and_set edit increment replace revert set_if setdefault"
 WRITING_NO_GIVEN_KEY = """
     add_peer aio attach backup barrier break_lock close connect copy create_token get get_many items keys leader lease
     lock locks members on_change on_stop queue queues quotas remove_peer restore revision revoke_token run_as_leader
     scan semaphore set_quota snapshot status stream sub tokens transfer_leadership ttl update_token usage values
-    versioned wait_ready watch work
+    versioned wait_ready watch
 """
 
 READS = {

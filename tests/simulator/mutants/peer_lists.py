@@ -59,6 +59,7 @@ def a_refused_connection_is_no_answer() -> Replacements:
 @mutant(stories.an_old_node_comes_back_late)
 def go_on_asking() -> Replacements:
     "A founder that has waited for long overlooks a node that has come back."
+    yield founder_check, "FIRST_PAUSE", inf
     yield founder_check, "LATER_PAUSE", inf
 
 
@@ -71,13 +72,13 @@ def only_another_cluster_counts() -> Replacements:
 @mutant(stories.a_late_founder_restores_the_majority)
 def no_wait_once_the_cluster_exists() -> Replacements:
     "A cluster has no leader for three more seconds."
-    on_connected = FounderCheck._on_connected
+    on_request_vote = Elections.on_request_vote
 
-    def forgetful(self, address):
-        self._members_with_entries.clear()
-        on_connected(self, address)
+    def forgetful(self, peer, message):
+        on_request_vote(self, peer, message)
+        self.was_asked = False
 
-    yield FounderCheck, "_on_connected", forgetful
+    yield Elections, "on_request_vote", forgetful
 
 
 @mutant(stories.a_member_is_slow_to_refuse_two_empty_founders)
