@@ -122,7 +122,7 @@ DESTRUCTIVE = REFUSING | {
     "register": lambda view: view.register("k", "mine").close(),
     "transaction": in_transaction,
     "transact": lambda view: view.transact(lambda t: t.set("k", "mine")),
-    "submit": lambda view: view.sub("k", type=str, keep_unknown=True).submit("", "mine").result(),
+    "submit": lambda view: view.submit("k", "mine").result(),
 }
 """Every public call that overwrites or deletes a key, whatever it holds."""
 
@@ -160,11 +160,15 @@ def test_each_destructive_call_after_each_kind_of_read(tmp_path, caplog, kind):
     with stale_node_without_leader(tmp_path, missed, kind, known) as (d, errors_of):
         for prefix, (read, _) in cases.items():
             READS[read](d.sub(prefix))
-        errors = errors_of([partial(DESTRUCTIVE[call], d.sub(prefix)) for prefix, (_, call) in cases.items()])
+        writes = []
+        for prefix, (_, call) in cases.items():
+            typing = {"type": str, "keep_unknown": True} if call == "submit" else {}  # this makes `submit` wait
+            writes.append(partial(DESTRUCTIVE[call], d.sub(prefix, **typing)))
+        errors = errors_of(writes)
         kept = set()
         for (prefix, (read, call)), error in zip(cases.items(), errors, strict=True):
             is_refused = call in REFUSING and read in ("lookup", "count of 0")
-            assert isinstance(error, TransactionConflict) if is_refused else error is None, prefix
+            assert isinstance(error, TransactionConflict) if is_refused else error is None, (prefix, error)
             assert (f"'{prefix}k'" in caplog.text) == (read != "none" and not is_refused), prefix
             if is_refused:
                 kept.add(f"{prefix}k")
