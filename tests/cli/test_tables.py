@@ -144,6 +144,8 @@ def test_a_row_that_resembles_a_header_is_data(data, rows):
         "user,role\n\nann,user\n\nbob,admin\n",
         "user,role\nbob,admin\n\nann,user\ncy,admin\n",
         "user,role\nbob,admin\nann,user\n007,admin\n",
+        "access level,user\nuser,1001\nadmin,1002\n",
+        "access level,user,phone\nuser,ann,\nadmin,bob,555\n",
         "user,2025,2026\nann,user,admin\n",
         "user,team,sort by,then by\nann,red,team,user\n",
     ],
@@ -190,6 +192,8 @@ def test_wrong_json_records_are_refused(node, text, why):
         ("sku,2026-03-31\nCurrency,EUR\n\nsku,Amount\ntea,3\n", 4),
         ("sku,2026-03-31\nCurrency,EUR\nsku,Amount\ntea,3\n", 3),
         ("Sorted by,sku\nDate,2026-01-01\n\nsku,price\ntea,3\n", 4),
+        ("Sorted by,sku\nDate,2026-01-01\nsku,price\ntea,3\n", 3),
+        ("Sorted by,sku\nsku,price\ntea,3\n", 2),
         ("sku,name,price\ntea,Tea,3\nstock,sku,name\n4,mug,Mug\n", 3),
         ("Sorted by,sku\n\nsku,name\n\ntea,Tea\n", 3),
         ("sku,a,b\ntea,3,4\n\ufeffsku,b,a\nmug,4,3\n", 3),
@@ -198,7 +202,7 @@ def test_wrong_json_records_are_refused(node, text, why):
         ("sku,name,price\ntea,Tea,3\nsku,name,stock\nmug,Mug,4\n", 3),
         ("sku,price\n" + "tea,3\n" * 200 + "\nsku,2026\nmug,4\n", 203),
     ],
-    ids=range(13),
+    ids=range(15),
 )
 def test_a_second_header_is_refused(data, line):
     """A CSV file in which two lines look like headers is refused, and the error names both. The first may be a title,
@@ -335,6 +339,15 @@ def test_a_running_site_may_write_during_the_import(node):
     with open_table(Path("shop.db"), "t", "k") as table:
         run_sql("INSERT INTO visits VALUES (zeroblob(10000))")
         assert [entry.key for entry in table.entries(text_keys=False)] == ["ann"]
+
+
+def test_no_files_are_left_beside_the_database_of_another_user(node, monkeypatch):
+    """The owner couldn't write to the importing user's `-wal` and `-shm` files, so all its writes would fail."""
+    monkeypatch.setattr(os, "access", lambda path, mode: mode != os.W_OK or os.path.isdir(path))
+    run_sql("PRAGMA journal_mode = WAL; CREATE TABLE t AS SELECT 'ann' AS k")
+    with open_table(Path("shop.db"), "t", "k") as table:
+        assert [entry.key for entry in table.entries(text_keys=False)] == ["ann"]
+    assert glob.glob("shop.db*") == ["shop.db"]
 
 
 def test_a_database_that_changes_in_a_read_only_folder_is_refused(node, monkeypatch):

@@ -17,6 +17,7 @@ examples are for `--key sku`:
 | Has the name, and more or fewer cells than the header         | `sku,a,b`         | a second header       |
 | Has the name in another column, among the header's names      | `price,sku,stock` | a second header       |
 | Has the name in another column, set apart from a title        | `name,sku`        | a second header       |
+| Has the name in another column, between a title and a number  | `sku,price`       | a second header       |
 | Has the name in another column                                | `tea,sku`         | data, with a hint     |
 | Has the name, and another of the header's names               | `sku,price,stock` | a second header       |
 | Has the name, after an empty row and right above a filled one | `sku,2026`        | a second header       |
@@ -270,6 +271,9 @@ def _is_second_header(row: _Row, above: _Row, below: _Row, header: _Row, spellin
     if key in shared_names or 2 * len(shared_names) > len(header.filled):  # the columns are swapped
         return True
     may_be_title = key_column > 0 and " " in header_names[0]  # such as "Prices by region, sku"
+    key_below = below.cells[key_column].strip() if key_column < len(below.cells) else ""
+    if may_be_title and not _has_number(row) and _NUMBER.fullmatch(key_below):  # such as "price" above "3"
+        return True
     if above is not header:
         return may_be_title and begins_block
     spaced = f"{header.separator} "

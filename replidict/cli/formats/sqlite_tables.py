@@ -170,7 +170,9 @@ def _uri_for_reading(path: Path) -> Iterator[str]:
     log = Path(f"{path}-wal")
     is_in_wal_mode = _header_of(path)[18:19] == b"\x02"
     has_lock_files = log.exists() and Path(f"{path}-shm").exists()
-    if not is_in_wal_mode or has_lock_files or os.access(path.parent, os.W_OK):
+    # Beside another user's database, the new files would be read-only for its owner, whose writes would then fail.
+    may_create_files = os.access(path.parent, os.W_OK) and os.access(path, os.W_OK)
+    if not is_in_wal_mode or has_lock_files or may_create_files:
         yield f"{sqlite_uri(path)}?mode=ro"
         return
     before = _versions_of(path, log)
