@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import socket
 import subprocess
@@ -190,10 +191,16 @@ def write_in_transaction(d, timeout):
         t["key"] = 1
 
 
+async def write_in_async_transaction(d, timeout):
+    async with d.aio.transaction(linearizable=True, timeout=timeout) as t:
+        t["key"] = 1
+
+
 FIRST_WRITES = {
     "set": lambda d, timeout: d.set("key", 1, timeout=timeout),
     "set after a read": lambda d, timeout: d.set("key", d.get("key", timeout=0), timeout=timeout),
     "transaction": write_in_transaction,
+    "aio.transaction": lambda d, timeout: asyncio.run(write_in_async_transaction(d, timeout)),
     "transact": lambda d, timeout: d.transact(lambda t: t.set("key", 1), timeout=timeout),
     "put": lambda d, timeout: d.queue("jobs/").put(1, timeout=timeout),
     "lock": lambda d, timeout: d.lock("name").acquire(timeout=timeout),
