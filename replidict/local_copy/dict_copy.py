@@ -200,6 +200,7 @@ class DictCopy(ABC):
         """What the program has read from the unconfirmed copy, or None once the copy is confirmed."""
         self.leader_needed_at = inf
         """When a new founder must stop waiting for missing peers, so that a pending write has time to commit."""
+        self._earliest_election = self.clock() + options.election_timeout
         self._leader_wait = max(LEADER_WAIT, LEADER_WAIT_ELECTIONS * options.election_timeout)
         self._leader_wait_until = consensus.clock() + self._leader_wait
 
@@ -584,7 +585,9 @@ class DictCopy(ABC):
 
     def expect_write(self, seconds: float) -> None:
         """Note that a write with this timeout begins to wait (see `leader_needed_at`). Any thread may call this."""
-        if self.unconfirmed_reads is not None and seconds > 0:
+        if self.unconfirmed_reads is None or seconds <= 0:
+            return
+        if self.clock() + seconds > self._earliest_election:  # otherwise, the write fails however short the wait is
             self.leader_needed_at = min(self.leader_needed_at, self.clock() + seconds / 3)
 
     def _is_bootstrapping(self) -> bool:

@@ -140,6 +140,7 @@ class FounderCheck:
         elif not is_foreign:
             # It is awaited until it connects, because it may know that this founder was removed or has lost its disk.
             self._members_with_entries.add(address)
+            self.awaited |= {address}  # the wait for silent peers may have ended before this answer
         self._note_reason(address, stranger=_describe_foreign(status) if is_foreign else "")
         if is_foreign and has_entries(status):
             self._set_taken(self.taken | {address})

@@ -81,7 +81,7 @@ SEARCHES = [
     *(Search(founders=5, steps=3, remounts=0, seed=seed) for seed in range(3)),
     *(Search(wipes=1, remounts=0, events=1, seed=seed) for seed in range(3)),
     *(Search(seed=seed) for seed in range(3)),
-    Search(steps=3, events=1, write_timeout=0.3),
+    Search(steps=3, events=1, write_timeout=1.2),
 ]
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.mutants.peer_lists import LIST_MUTANTS
-from tests.simulator.peer_lists import new_site, run_seed
+from tests.simulator.peer_lists import addresses, new_site, run_seed
 
 
 @pytest.mark.slow
@@ -64,5 +64,35 @@ def test_a_pending_write_creates_no_cluster_beside_another() -> None:
     with new_site() as site:
         site.open("a")
         site.open("bc", "abc")
-        site.node("b").expect_write(0.1)
+        site.node("b").expect_write(1.0)
         site.elect_nobody("bc")
+
+
+@pytest.mark.slow
+def test_a_write_that_ends_before_any_election_does_not_shorten_the_wait() -> None:
+    """It fails anyway, so the founders still notice an old node that is restarting."""
+    with new_site() as site:
+        site.open("a")
+        site.crash("a")
+        site.open("bc", "abc")
+        site.node("b").expect_write(0.1)
+        site.wait(2.0)
+        site.open("a")
+        site.elect_nobody("bc")
+
+
+@pytest.mark.slow
+def test_a_member_that_answers_after_a_request_for_votes_is_awaited() -> None:
+    """Two founders have lost their disks. The later one leaves the third member time to refuse it."""
+    with new_site() as site:
+        site.open("abc", "abc")
+        site.elect("abc")
+        site.network.refuse_between([frozenset(addresses("ab")), frozenset(addresses("ac"))])
+        site.cut("a", "b")
+        site.crash("c")
+        site.wipe("b", "abc")
+        site.wait(4.0)
+        site.answer_time = 0.4
+        site.wipe("c", "abc")
+        site.wait(2.5)
+        assert site.node("c").engine.state.term == 0
