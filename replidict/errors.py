@@ -97,6 +97,8 @@ class ClosedError(ReplidictError, ValueError):
 class RemovedError(NotCommitted, ClosedError):
     """This node has stopped, because it was removed from its cluster, or the cluster was recovered without it.
 
+    A restored or recovered node with `discover=` also raises this if it finds its dict running as another cluster.
+
     Use the remaining nodes. To bring this one back, open it in an empty directory with `join=` or
     `discover=`.
     """

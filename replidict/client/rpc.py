@@ -124,6 +124,8 @@ class Client:
         """The address that the node claims."""
         self.node_id = ""
         """The id of the node."""
+        self.origin = b""
+        """The node's `Lineage.origin`."""
         self.level = 0
         """The node's feature level."""
         self.wrote = False
@@ -193,6 +195,7 @@ class Client:
         hello = self._session.peer
         self.cluster_id = hello.cluster_id
         self.node_id = hello.node_id
+        self.origin = hello.lineage.origin
         self.level = hello.release.level
         self.node_address = hello.address
 

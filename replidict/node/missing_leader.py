@@ -34,9 +34,9 @@ def why_no_leader(engine: Engine, check: FounderCheck | None, given_peers: Seque
     if not peers or leads_majority or state.leader in connected:
         return None
     if has_lost_directory(engine):
-        return _lost_directory(engine)
+        return _lost_directory(engine) + _how_to_drop_old_data(engine)
     if conflicting_peers := engine.roster.other_histories():
-        return f"an operator, because {two_histories(conflicting_peers[0])}"
+        return f"an operator, because {two_histories(conflicting_peers[0])}{_how_to_drop_old_data(engine)}"
     if check is not None and (objection := check.objection()) is not None:
         return objection
     voters = len(state.members.voters)
@@ -95,4 +95,15 @@ def _lost_directory(engine: Engine) -> str:
         f"data is lost, remove {engine.address} from the cluster, then start it with a new directory and "
         f"join={witness}, or another member. If too few voters are left for that, first stop all nodes, and run "
         "`replidict recover` on a directory that has the data"
+    )
+
+
+def _how_to_drop_old_data(engine: Engine) -> str:
+    """Return the simple way out for a founder that stands aside for a single node, and otherwise an empty string."""
+    witnesses = engine.roster.witnesses
+    if len(witnesses) != 1:
+        return ""
+    return (
+        f". If you meant to start afresh, and only {witnesses[0]} still has an old directory, just start that node "
+        "with a new directory. That gives up all the data in its old one, and keeps what the new founders have written"
     )

@@ -128,6 +128,9 @@ class RaftState:
         """Whether the leader has reported that the cluster has no room for more values. Written by `Follower`."""
         self.failure_tolerance: int | None = None
         """How many more voters can be lost, as the leader has counted. Written by `FailureTolerance` and `Follower`."""
+        self.is_on_probation = False
+        """Whether this node was restored, and may still give up (see `node.cluster.rivals`). Meanwhile it keeps its
+        first configuration, so that it is checked again after a restart. Written by `NodeRunner`."""
 
     def warn(self, about: str, text: str, level: int = logging.WARNING) -> None:
         """Log a message, at most once per minute for each subject (`about`). The names of members in it are replaced by

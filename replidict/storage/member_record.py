@@ -177,6 +177,14 @@ class MemberRecord:
         self.joined_at = members.index
 
     @property
+    def is_newly_restored(self) -> bool:
+        """Whether the configuration is still the one that `restore` or `recover` has written. Of all first
+        configurations, only those have a node id but no `autopilot`."""
+        members = self.members
+        initial_index = 0 if self.recovered is None else self.recovered.last_index
+        return members.index <= initial_index and bool(members.node_ids) and members.autopilot is None
+
+    @property
     def is_empty_founder(self) -> bool:
         """Whether this node was created with `peers=`, still has those members, and has never had a log entry."""
         members = self.members

@@ -8,7 +8,7 @@ import sqlite3
 import time
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -31,6 +31,7 @@ from replidict.storage.atomic_files import connected, remove
 from replidict.storage.damage import FAILURES, damaged, is_damage
 from replidict.storage.database import path_of
 from replidict.storage.directory import FILE_NAME, Directory, InitialState, check_sqlite
+from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.schema import Applied, Damage, Origin, format_of, has_large, has_system_rows, put_metadata
 from replidict.storage.state.journal import merged_queries, read_journal
 from replidict.storage.state.large_values import state_rows
@@ -366,6 +367,8 @@ def create_node(
     target = Directory(path)
     try:
         was_created = target.create_database(address, lambda: InitialState(uuid.uuid4().hex, node_id, members), fill)
+        if was_created:
+            _begin_mark(target)
     except BaseException:
         if is_new_directory:
             shutil.rmtree(path, ignore_errors=True)
@@ -374,6 +377,13 @@ def create_node(
         target.close()
     if not was_created:  # another process has created a node there in the meantime
         refuse_a_node(path)
+
+
+def _begin_mark(directory: Directory) -> None:
+    """Record that a new node has acknowledged nothing, so that `recover` doesn't take its directory for an incomplete
+    copy. The node itself can do without that."""
+    with suppress(OSError), closing(HighWaterMark(directory.mark)) as mark:
+        mark.note(schema.Vote(0), last_index=0)
 
 
 def _stop_draining(db: sqlite3.Connection) -> None:

@@ -80,7 +80,7 @@ class Site:
         self.set_aside(others, "kept")
         self.join(others, name)
 
-    def survives_with(self, value: str) -> None:
+    def survives_with(self, value: str | None) -> None:
         """Check that the running nodes are the voters, have this value, and go on without their leader."""
         nodes = list(self.nodes.values())
         wait_until(lambda: [member.voter for member in nodes[0].members()] == [True] * len(nodes), "all vote")
@@ -132,6 +132,26 @@ def test_missing_volumes_are_mounted(site: Site, caplog: pytest.LogCaptureFixtur
         site.path(f"{name}-old").rename(site.path(name))
     site.start("bc")
     site.survives_with("first")
+
+
+@pytest.mark.parametrize("have_written", [False, True])
+def test_the_only_old_directory_is_given_up(site: Site, have_written: bool) -> None:
+    """Two new founders stand aside for a third with an old disk. As they advise, a new directory for the third is
+    enough, and what they have written is kept."""
+    if have_written:
+        write_beside_the_data(site)
+    else:
+        site.run("abc", "first")
+        site.set_aside("bc")
+        site.start("a")
+    for name in "bc":
+        if not have_written:
+            site.start(name)
+        site.says(name, f"only {site.addresses['a']} .* start that node with a new directory. That gives up all")
+    site.stop("a")
+    site.set_aside("a")
+    site.start("a")
+    site.survives_with("second" if have_written else None)
 
 
 def test_the_witness_is_gone_for_good(site: Site) -> None:

@@ -109,7 +109,7 @@ class Joiner:
         """
         names = sorted(members)
         if any(is_same(self.member, each) for each in names):
-            return True
+            return False  # `JoinCheck` only warns, because that member may be the one that has lost its data
         try:
             found_id = self.cluster_id(self.seconds)
         except ReplidictError as error:
@@ -147,8 +147,8 @@ class JoinCheck(HelperThread):
     """Warns if the node that `join=` names turns out to belong to another cluster than this node.
 
     A node with data ignores `join=`, and refuses to open if the named node is in another cluster. If the named node is
-    down at that time, this thread repeats the check until it answers. By then the program is using the dict, so the
-    node logs a warning and keeps running.
+    down at that time, or is one of this node's members, this thread asks it until it answers. By then the program is
+    using the dict, so the node logs a warning and keeps running.
     """
 
     def __init__(self, joiner: Joiner, path: Path, cluster_ids: Container[str]) -> None:
@@ -168,8 +168,8 @@ class JoinCheck(HelperThread):
                     return
                 problem = (
                     f"{self._path} holds a node of a different cluster, so neither gets what is written to the other. "
-                    f"To join {joiner.member}, give this node an empty directory: what is in this one is not carried "
-                    "over. To stay in its present cluster, leave out join="
+                    f"Check which of them has your data. To join {joiner.member}, give this node an empty directory: "
+                    "what is in this one is not carried over. To stay in its present cluster, leave out join="
                 )
             except UnreachableError:
                 pause = min(2 * pause, longest)

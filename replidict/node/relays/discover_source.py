@@ -143,7 +143,7 @@ class RelayedSource(Relay):
 
 
 class StarterSource(RelayedSource):
-    """Asks the program that is starting the node process, because no program can attach during a repair."""
+    """Asks the program that is starting the node process, because no program can attach until the node is open."""
 
     def __init__(self, channel: socket.socket) -> None:
         """`channel` is the socket on which that program waits for the node to open."""

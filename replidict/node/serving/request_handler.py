@@ -373,6 +373,10 @@ class RequestHandler(RequestListener):
             status = self._node.status_for(self._clients.release_of(client), self._status())
             self._send_final(client, msg.StatusAnswer(request.id, status if token is None else without_digest(status)))
             return
+        if self._node.engine.state.is_on_probation:
+            why = "was restored or recovered, and is still checking that its dict doesn't run elsewhere: try again"
+            self._send_final(client, self._not_begun(request, why))
+            return
         call = _Call(client, clock() + request.timeout, token, self._pools_of(token))
         if not self._submit(request, call):
             self._send_final(client, _failed(request, ReplidictError(NO_THREAD)))
@@ -389,9 +393,11 @@ class RequestHandler(RequestListener):
         self._clients.answer(client, answer.id, self._clients.frame(answer), True)
 
     def _timeout_answer(self, request: Request) -> msg.FailedAnswer:
+        return self._not_begun(request, f"was too busy to begin the request within {request.timeout:g} s")
+
+    def _not_begun(self, request: Request, why: str) -> msg.FailedAnswer:
         kind = NotCommitted if isinstance(request, msg.WriteRequest) else ReadTimeout
-        why = f"{self._node.engine.address} was too busy to begin the request within {request.timeout:g} s"
-        return _failed(request, kind(why))
+        return _failed(request, kind(f"{self._node.engine.address} {why}"))
 
     def _submit(self, request: Request, call: _Call) -> bool:
         pool = call.pools["waits" if getattr(request, "linearizable", False) else request.pool]

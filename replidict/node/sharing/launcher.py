@@ -163,7 +163,7 @@ class NodeStart:
                 return False
 
     def _answer_discover(self) -> None:
-        """Run `discover=` for a node that is repairing itself (see `StarterSource`), without waiting for the result."""
+        """Run `discover=` for a node that is being opened (see `StarterSource`), without waiting for the result."""
         request = msg.encode(msg.OfferDiscover())
         if frame(request) in self._output:
             self._output = self._output.replace(frame(request), b"")

@@ -327,7 +327,7 @@ class Autopilot:
         if not self._sees_majority():
             return  # this node is cut off, so it knows nothing about the others (rule 2)
         self._observe(now)
-        if state.is_leader:
+        if state.is_leader and not state.is_on_probation:
             self._make_next_change()
 
     def _drop_old_callbacks(self, now: float) -> None:

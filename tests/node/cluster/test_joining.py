@@ -1,12 +1,14 @@
-"""`join=` on a directory with data, while the named node is down."""
+"""`join=` on a directory with data, while the named node is down or is one of its members."""
 
 from __future__ import annotations
 
 import threading
 
+import pytest
+
 from replidict import ReplicatedDict
 from replidict.node.cluster import joining
-from tests.support.clusters import free_addresses, wait_until
+from tests.support.clusters import cluster, credentials, free_addresses, wait_until
 
 
 def is_checking():
@@ -39,3 +41,19 @@ def test_the_check_ends_when_the_named_node_is_of_the_same_cluster(tmp_path, cap
         with ReplicatedDict(tmp_path / "named", address=named, join=own):
             wait_until(lambda: not is_checking(), "the check ends")
     assert "has no effect" not in caplog.text
+
+
+@pytest.mark.slow
+def test_a_fellow_member_that_is_in_another_cluster_is_noticed(tmp_path, caplog):
+    """If `join=` names a member that now runs another cluster, the node opens with its data, and warns. With an empty
+    directory, as the warning advises, it joins that cluster."""
+    with cluster(tmp_path, 2) as nodes:
+        named, own = (d.status().address for d in nodes)
+        nodes[1]["key"] = "mine"
+    with ReplicatedDict(tmp_path / "named", address=named, **credentials()) as other:
+        other["key"] = "theirs"
+        with ReplicatedDict(tmp_path / "n1", address=own, join=named, **credentials()) as d:
+            wait_until(lambda: f"To join {named}, give this node an empty directory" in caplog.text, "it warns")
+            assert d.status().keys == 1
+        with ReplicatedDict(tmp_path / "empty", address=own, join=named, timeout=60, **credentials()) as d:
+            assert d.get("key", linearizable=True) == "theirs"

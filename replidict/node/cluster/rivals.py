@@ -1,0 +1,124 @@
+"""Keeps a restored or recovered node with `discover=` from opening while its dict is running as another cluster.
+
+Rules:
+
+1. A *rival* is a node of another cluster that has the same origin, and a leader or no peers. So neither a cluster that
+   empty nodes have created nor a leaderless survivor is one. Silence and failed lookups are no objection, because the
+   other machines may be gone for good.
+2. A node that is neither in `discover=` nor among the other cluster's members is a drill, and has no rival.
+3. The node asks before it answers anybody, and again once it does. So of two nodes that start together, at least one
+   sees the other. The one with the higher id gives up, and the other waits a moment for that.
+4. Until then, the node answers only requests for its status, and runs no helper thread. So a node that gives up has
+   acknowledged no write, admitted no member, stopped no survivor and uploaded nothing.
+5. A node that gives up leaves a note. Otherwise a supervisor would restart it until the rival happens to be down.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+from typing import NoReturn
+
+from replidict.client.rpc import Client
+from replidict.errors import RemovedError, ReplidictError
+from replidict.messages.client_messages import GetStatusRequest
+from replidict.node.raft_node import RaftNode
+from replidict.node.relays.discover_source import Source, resolve
+from replidict.runtime.cancellation import give_up_if_cancelled
+from replidict.runtime.threads import OWN_THREADS, Call, CallInThread, clock
+from replidict.security import Security
+from replidict.status import Status
+from replidict.storage.atomic_files import write_atomically
+from replidict.storage.directory import SUPERSEDED
+from replidict.storage.schema import old_clusters
+from replidict.transport.timeouts import Timeouts
+
+PAUSE = 0.1  # between two questions to a rival, in seconds
+
+
+class RivalCheck:
+    """Looks for rivals at the addresses of `discover=`, in the thread that opens the node."""
+
+    def __init__(self, node: RaftNode, security: Security, source: Source, timeout: float) -> None:
+        """The node's thread must not be running yet. `timeout` is the dict's."""
+        state = node.engine.state
+        self._security = security
+        self._source = source
+        self._path = state.directory
+        self._identity = node.store.member.identity
+        self._origin = node.engine.lineage().origin
+        self._old_clusters = old_clusters(node.store.member.recovered)
+        self._wait = min(Timeouts.of(state.options).handshake, timeout / 3)
+        self._lookup: Call[None] | None = None
+        self._addresses = frozenset[str]()  # of the other nodes
+        self._is_listed = False  # whether this node is in `discover=`
+
+    def run(self) -> None:
+        """Raise `RemovedError` if there is a rival, unless it gives up or loses its leader within a moment."""
+        if self._lookup is None or self._lookup.done():
+            self._lookup = CallInThread(self._look_up, f"{OWN_THREADS}discover")
+        if self._lookup.wait(self._wait):
+            self._lookup.result()
+        rivals = self._rivals_among(self._addresses)
+        deadline = clock() + self._wait
+        while rivals:
+            if clock() >= deadline or not all(map(self._may_give_way, rivals.values())):
+                self._give_up(rivals)
+            time.sleep(PAUSE)
+            rivals = self._rivals_among(rivals)
+
+    def _look_up(self) -> None:
+        listed, _ = resolve(self._source, own_address="")
+        own, _ = resolve(lambda: [self._identity.address], own_address="")
+        if set(listed) & set(own):
+            self._is_listed = True
+        self._addresses |= set(listed) - set(own)
+
+    def _may_give_way(self, rival: Status) -> bool:
+        """Whether a rival may be a survivor that has yet to notice the loss of its majority, or a restored node that
+        is about to give up."""
+        return bool(rival.peers) or rival.node_id > self._identity.node_id
+
+    def _rivals_among(self, addresses: Iterable[str]) -> dict[str, Status]:
+        """Ask these addresses in parallel, and return the status of each rival."""
+        give_up_if_cancelled()
+        deadline = clock() + self._wait
+        calls = {each: CallInThread(partial(self._ask, each), f"{OWN_THREADS}discovery {each}") for each in addresses}
+        for call in calls.values():
+            call.join(max(deadline - clock(), 0.0))
+        answers = {address: call.result() for address, call in calls.items() if call.done()}
+        return {address: status for address, status in answers.items() if status and self._is_rival(status)}
+
+    def _ask(self, address: str) -> Status | None:
+        """Return the status of the node at this address, if it has this dict in another cluster."""
+        with (
+            suppress(ReplidictError, ValueError),
+            Client(address, security=self._security, timeout=self._wait, any_name=True) as client,
+        ):
+            if client.node_id == self._identity.node_id:
+                self._is_listed = True  # under another name
+            elif self._has_this_dict(client):
+                return client.request(GetStatusRequest).status
+        return None
+
+    def _has_this_dict(self, client: Client) -> bool:
+        if not client.origin:  # releases before 0.8.0 don't send it
+            return client.cluster_id in self._old_clusters
+        return client.origin == self._origin
+
+    def _is_rival(self, status: Status) -> bool:
+        accepts_writes = status.leader is not None or not status.peers
+        is_drill = not self._is_listed and self._identity.address not in status.peers
+        return accepts_writes and not is_drill
+
+    def _give_up(self, rivals: Iterable[str]) -> NoReturn:
+        text = (
+            f"It was restored or recovered, but its dict was found running at {', '.join(sorted(rivals))}, as another "
+            "cluster. Nothing was deleted. To join that cluster, start this node with an empty directory. To replace "
+            "that cluster and give up its later writes, stop all its nodes, delete the file "
+            f"{self._path / SUPERSEDED}, start this node, and then start the others with empty directories."
+        )
+        write_atomically(self._path / SUPERSEDED, f"{text}\n")
+        raise RemovedError(f"{self._path} was not opened. {text}")

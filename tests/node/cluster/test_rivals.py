@@ -1,0 +1,283 @@
+"""A restored node with `discover=` doesn't open beside its own cluster, and the advice on restoring and growing works.
+`test_restore_orders.py` has the orders in which machines may start."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import socket
+import threading
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from replidict import NotCommitted, RemovedError, ReplicatedDict, ReplidictError
+from replidict.node.cluster.rivals import RivalCheck
+from replidict.security import split_address
+from replidict.storage.offline import inspect
+from replidict.version import OLDEST
+from tests.compat import old_release
+from tests.support import serving
+from tests.support.clusters import free_addresses, leader_of, wait_until
+from tests.support.command import recover, run
+from tests.support.processes import Process, equal_copies, start_all
+from tests.support.restores import ALL, Machines
+from tests.support.wire import SECRET
+
+FOUND = "its dict was found running at"
+
+
+@pytest.fixture
+def machines(tmp_path):
+    with closing(Machines(tmp_path)) as machines:
+        yield machines
+
+
+@pytest.fixture
+def twins(machines):
+    """Machines 0 and 1, restored from one backup. Machine 1 has the higher node id, so it gives up without waiting."""
+    machines.create_backup()
+    paths = [machines.root / name for name in "ab"]
+    for path, address in zip(paths, machines.addresses, strict=False):
+        ReplicatedDict.restore(machines.backup, path, address=address)
+    disks = sorted(map(inspect, paths), key=lambda disk: disk.identity.node_id)
+    for number, disk in enumerate(disks):
+        disk.path.rename(machines.path(number))
+        machines.addresses[number] = disk.identity.address
+    return machines
+
+
+def refusal_of(machines, number, **arguments):
+    with pytest.raises(RemovedError, match=FOUND) as raised:
+        machines.start(number, **arguments)
+    return str(raised.value)
+
+
+def before_second_check(monkeypatch, action):
+    """Call `action` when the next restored node has begun to answer."""
+    check = RivalCheck.run
+
+    def first(self):
+        monkeypatch.setattr(RivalCheck, "run", second)
+        check(self)
+
+    def second(self):
+        monkeypatch.setattr(RivalCheck, "run", check)
+        action()
+        check(self)
+
+    monkeypatch.setattr(RivalCheck, "run", first)
+
+
+def restore_a_member(machines):
+    """Restore machine 2 of a healthy cluster that has a later write. Returns the error of its start."""
+    machines.create_cluster()
+    machines.stop(2)
+    machines.nodes[0]["later"] = True
+    machines.restore(2)
+    return refusal_of(machines, 2)
+
+
+# -- giving up --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_a_restored_member_joins_as_advised(machines):
+    """A member that was restored by mistake is refused, and gets all the data with an empty directory."""
+    assert "To join that cluster, start this node with an empty directory" in restore_a_member(machines)
+    machines.wipe(2)
+    machines.start(2)
+    machines.assert_one_cluster("old", "later")
+
+
+@pytest.mark.slow
+def test_a_restored_member_replaces_its_cluster_as_advised(machines):
+    """A refused node stays refused while the others are down, until the operator deletes the note."""
+    advice = "stop all its nodes, delete the file (.*), start this node, and then start the others with empty dir"
+    [note] = re.findall(advice, restore_a_member(machines))
+    machines.stop(0, 1)
+    refusal_of(machines, 2)
+    Path(note).unlink()
+    machines.start(2)
+    for number in (0, 1):
+        machines.wipe(number)
+        machines.start(number)
+    machines.assert_one_cluster("old")
+
+
+def test_deleting_the_note_is_not_enough(twins):
+    """A node that has not passed the check makes it again at its next start."""
+    twins.start(0)
+    refusal_of(twins, 1)
+    (twins.path(1) / "superseded").unlink()
+    refusal_of(twins, 1)
+
+
+@pytest.mark.slow
+def test_a_node_that_gives_up_has_changed_nothing(twins, monkeypatch):
+    """While a node may still give up, it accepts no write, member or program, and uploads nothing."""
+    address = twins.addresses[1]
+    archive = twins.root / "archive"
+
+    def use_it_and_start_a_rival():
+        assert "still checking" in run(address, "set", "key", "value", "--timeout", "1").output
+        with pytest.raises(NotCommitted):
+            twins.start(2, discover=None, join=address, timeout=0.5)
+        with pytest.raises(ReplidictError), ReplicatedDict.connect(address, timeout=0.5) as d:
+            d["key"] = "value"
+        twins.start(0, discover=None)
+
+    before_second_check(monkeypatch, use_it_and_start_a_rival)
+    refusal_of(twins, 1, archive=archive)
+    assert list(archive.rglob("*")) == []
+    assert twins.nodes[0].status().other_cluster == ()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["tls", "secret", "shared", "shared with a function", "other names"])
+def test_every_kind_of_node_is_checked(twins, certificates, how):
+    """The first restored node opens, and the second is refused, however they are opened."""
+    twins.arguments |= {
+        "tls": {"tls": certificates.good},
+        "secret": {"secret": SECRET},
+        "shared": {"share": True},
+        "shared with a function": {"share": True, "discover": lambda: twins.addresses},
+        "other names": {"discover": [each.replace("127.0.0.1", "localhost") for each in twins.addresses]},
+    }[how]
+    twins.start(0)["new"] = True
+    assert twins.addresses[0].rpartition(":")[2] in refusal_of(twins, 1)
+
+
+@pytest.mark.slow
+def test_serve_exits_with_the_status_that_prevents_restarts(twins):
+    """`replidict serve` prints the advice, and exits with status 8."""
+    twins.start(0)
+    flags = ["--data", str(twins.path(1)), "--addr", twins.addresses[1], "--http", *free_addresses(1)]
+    done = serving.run("serve", *flags, "--discover", ",".join(twins.addresses))
+    assert done.returncode == 8
+    assert FOUND in done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("release", "command"), [(old_release.PREVIOUS, "restore"), (OLDEST.version, "recover")])
+def test_a_cluster_of_an_earlier_release_is_found(machines, release, command):
+    """The others need not be upgraded. The oldest release tells no origin, but a recovered node knows its cluster."""
+    old = [Process(machines.path(number), machines.addresses[number], timeout=60) for number in (0, 1)]
+    with ExitStack() as stack:
+        for node in old:
+            stack.callback(node.kill)
+            node.tree = old_release.sources(release)
+            node.discover(machines.addresses, voter_count=3)
+        machines.start(2)
+        start_all(old)
+        machines.nodes[2]["old"] = True
+        machines.nodes[2].backup(machines.backup)
+        machines.stop(2)
+        old[0].do("set", "later", True)
+        getattr(machines, command)(2)
+        refusal_of(machines, 2)
+        assert equal_copies(old) == {"old": True, "later": True}
+
+
+# -- opening ----------------------------------------------------------------------------------------------------------
+
+
+def test_a_drill_opens_beside_production(twins):
+    """A node that is neither listed nor a member may use production's `discover=`."""
+    twins.start(0)
+    assert twins.start(1, discover=twins.addresses[:1])["old"]
+
+
+def test_a_cluster_with_other_data_is_no_objection(twins):
+    """A cluster that an empty node has created never stops the good data."""
+    twins.start(2, discover=None)["default"] = True
+    assert twins.start(1)["old"]
+
+
+@pytest.mark.slow
+def test_a_node_that_stays_uploads_its_writes(twins):
+    """The archive is only delayed by the check."""
+    archive = twins.root / "archive"
+    twins.start(0, archive=archive)["new"] = True
+    twins.stop(0)
+    ReplicatedDict.restore(archive, twins.path(2))
+    assert twins.start(2, address=None, discover=None)["new"]
+
+
+def test_only_the_first_start_is_checked(twins):
+    """A node that has run with `discover=` restarts even beside a drill at a listed address."""
+    twins.start(1)["new"] = True
+    twins.stop(1)
+    twins.start(0, discover=None)
+    assert twins.start(1)["new"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("trouble", ["silence", "a failed lookup", "a hanging lookup"])
+def test_a_node_opens_if_it_learns_nothing(twins, trouble):
+    """After a disaster, nobody may answer."""
+    over = threading.Event()
+    discover = {"silence": twins.addresses, "a failed lookup": lambda: 1 / 0, "a hanging lookup": over.wait}[trouble]
+    with socket.create_server(split_address(twins.addresses[0])), ExitStack() as stack:
+        stack.callback(over.set)
+        assert twins.start(1, discover=discover, timeout=0.5)["old"]
+
+
+@pytest.mark.slow
+def test_a_majority_that_returns_later_is_reported(machines):
+    """Nothing can tell lost machines from a majority that returns later. Both clusters then report the other."""
+    machines.create_cluster()
+    machines.stop(*ALL)
+    machines.restore(0)
+    machines.start(0)["new"] = True
+    leader_of([machines.start(1), machines.start(2)])["late"] = True
+    wait_until(lambda: all(d.status().other_cluster for d in machines.nodes.values()), "all report it")
+
+
+# -- the commands, and growing ----------------------------------------------------------------------------------------
+
+
+def test_the_commands_are_for_one_machine(machines):
+    """`restore` and `recover` say so in their help and when they run."""
+    machines.create_backup()
+    address = machines.addresses[0]
+    restoring = ["restore", machines.backup, machines.path(0), "--address", address]
+    for arguments in (restoring, ["recover", machines.path(0), "--yes"], ["restore", "--help"], ["recover", "--help"]):
+        output = " ".join(run(address, *arguments).output.split())
+        assert "on one machine only. A member that has lost its disk needs an empty directory instead" in output
+
+
+def test_a_freshly_restored_directory_has_lost_no_write(twins):
+    """`recover` doesn't warn of lost writes in a directory that has never acknowledged one."""
+    output = recover(twins.path(0), "--yes").output
+    assert "none is lost" in output
+    assert "may lack" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_other_address", [False, True])
+def test_a_single_dict_grows_as_advised(tmp_path, has_other_address):
+    """A single dict that is deployed to three machines is told a command. After that, the same code runs everywhere."""
+    with closing(Machines(tmp_path / "my data")) as machines:
+        machines.start(0, address=free_addresses(1)[0] if has_other_address else None, discover=None)["old"] = True
+        machines.stop(0)
+        with pytest.raises(ValueError, match="move it" if has_other_address else "the same discover=") as raised:
+            machines.start(0)
+        _, _, arguments = str(raised.value).partition(": replidict recover ")
+        assert recover(*shlex.split(arguments), answer="y\n").exit_code == 0
+        for number in ALL:
+            machines.start(number)
+        machines.assert_one_cluster("old")
+
+
+@pytest.mark.slow
+def test_a_lone_node_with_peers_grows_as_advised(machines):
+    """A node that already has its address needs only `discover=`."""
+    machines.start(0, discover=None)["old"] = True
+    machines.stop(0)
+    with pytest.raises(ValueError, match="leave out peers= and give all nodes the same discover="):
+        machines.start(0, discover=None, peers=machines.addresses)
+    for number in ALL:
+        machines.start(number)
+    machines.assert_one_cluster("old")

@@ -1,0 +1,70 @@
+"""Three machines with the same `discover=`, whose disks can be lost, restored and recovered."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+from replidict import ReplicatedDict
+from replidict.storage.offline import survivors
+from tests.support.clusters import QUICK, free_addresses, wait_until
+
+ALL = range(3)
+
+
+class Machines:
+    """The machines are numbered from 0. Their dict has the key "old"."""
+
+    def __init__(self, root: Path):
+        self.root = root
+        self.backup = root / "backup"
+        self.addresses = free_addresses(3)
+        self.arguments = {"discover": self.addresses, "options": QUICK, "timeout": 60}
+        self.nodes = {}
+
+    def path(self, number):
+        return self.root / str(number)
+
+    def start(self, number, **arguments):
+        arguments = {"address": self.addresses[number]} | self.arguments | arguments
+        self.nodes[number] = ReplicatedDict(self.path(number), **arguments)
+        return self.nodes[number]
+
+    def stop(self, *numbers):
+        for number in numbers:
+            self.nodes.pop(number).close()
+
+    def close(self):
+        self.stop(*self.nodes)
+
+    def create_cluster(self):
+        """Start all machines, and take the backup."""
+        for number in ALL:
+            self.start(number)
+        self.nodes[0]["old"] = True
+        self.assert_one_cluster("old")
+        self.nodes[0].backup(self.backup)
+
+    def create_backup(self):
+        """Take the backup from a dict that is gone."""
+        with ReplicatedDict(self.root / "gone", options=QUICK) as d:
+            d["old"] = True
+            d.backup(self.backup)
+
+    def wipe(self, number):
+        shutil.rmtree(self.path(number), ignore_errors=True)
+
+    def restore(self, number):
+        self.wipe(number)
+        ReplicatedDict.restore(self.backup, self.path(number), address=self.addresses[number])
+
+    def recover(self, number):
+        with survivors(self.path(number), []) as disks:
+            disks.recover()
+
+    def assert_one_cluster(self, *keys):
+        """Check that the running nodes become one cluster, which has exactly these keys."""
+        for d in self.nodes.values():
+            d.barrier()
+            assert list(d) == list(keys)
+        wait_until(lambda: len({d.status().cluster_id for d in self.nodes.values()}) == 1, "they are one cluster")
