@@ -16,7 +16,7 @@ Rules:
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import NoReturn
@@ -38,6 +38,11 @@ from replidict.transport.timeouts import Timeouts
 PAUSE = 0.1  # between two questions to a rival, in seconds
 
 
+def _may_have_majority(rival: Status) -> bool:
+    """Whether a rival still counts. One that reaches most of its members is only between two leaders."""
+    return rival.leader is not None or 2 * len(rival.connected) >= len(rival.peers)
+
+
 class RivalCheck:
     """Looks for rivals at the addresses of `discover=`, in the thread that opens the node."""
 
@@ -56,18 +61,18 @@ class RivalCheck:
         self._is_listed = False  # whether this node is in `discover=`
 
     def run(self) -> None:
-        """Raise `RemovedError` if there is a rival, unless it gives up or loses its leader within a moment."""
+        """Raise `RemovedError` if there is a rival, unless it gives up or loses its majority within a moment."""
         if self._lookup is None or self._lookup.done():
             self._lookup = CallInThread(self._look_up, f"{OWN_THREADS}discover")
         if self._lookup.wait(self._wait):
             self._lookup.result()
-        rivals = self._rivals_among(self._addresses)
+        rivals = self._ask_all(self._addresses, keep=self._is_rival)
         deadline = clock() + self._wait
         while rivals:
             if clock() >= deadline or not all(map(self._may_give_way, rivals.values())):
                 self._give_up(rivals)
             time.sleep(PAUSE)
-            rivals = self._rivals_among(rivals)
+            rivals = self._ask_all(rivals, keep=_may_have_majority)
 
     def _look_up(self) -> None:
         listed, _ = resolve(self._source, own_address="")
@@ -81,15 +86,15 @@ class RivalCheck:
         is about to give up."""
         return bool(rival.peers) or rival.node_id > self._identity.node_id
 
-    def _rivals_among(self, addresses: Iterable[str]) -> dict[str, Status]:
-        """Ask these addresses in parallel, and return the status of each rival."""
+    def _ask_all(self, addresses: Iterable[str], keep: Callable[[Status], bool]) -> dict[str, Status]:
+        """Ask these addresses in parallel, and return those answers that `keep` accepts."""
         give_up_if_cancelled()
         deadline = clock() + self._wait
         calls = {each: CallInThread(partial(self._ask, each), f"{OWN_THREADS}discovery {each}") for each in addresses}
         for call in calls.values():
             call.join(max(deadline - clock(), 0.0))
         answers = {address: call.result() for address, call in calls.items() if call.done()}
-        return {address: status for address, status in answers.items() if status and self._is_rival(status)}
+        return {address: status for address, status in answers.items() if status and keep(status)}
 
     def _ask(self, address: str) -> Status | None:
         """Return the status of the node at this address, if it has this dict in another cluster."""

@@ -134,7 +134,9 @@ def test_every_order(tmp_path, first, together):
     """Two clusters accept writes only if the old majority had no leader when the restored node started. Every order
     with a restored node ends with a writable cluster."""
     orders = list(map("".join, product(first, STATES, STATES)))
-    with ThreadPoolExecutor(6) as pool:  # the nodes mostly wait
+    if together:  # then orders with the same letters don't differ
+        orders = [letters for letters in orders if list(letters) == sorted(letters, key=STATES.index)]
+    with ThreadPoolExecutor(4) as pool:  # the nodes mostly wait
         plays = {letters: pool.submit(play, tmp_path, letters, together) for letters in orders}
     assert {letters: each.exception() for letters, each in plays.items() if each.exception()} == {}
     print("The old majority came too late in:", *(letters for letters, each in plays.items() if each.result()))

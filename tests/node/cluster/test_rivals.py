@@ -8,6 +8,7 @@ import shlex
 import socket
 import threading
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ from replidict.storage.offline import inspect
 from replidict.version import OLDEST
 from tests.compat import old_release
 from tests.support import serving
-from tests.support.clusters import free_addresses, leader_of, wait_until
+from tests.support.clusters import free_addresses, leader_of, node_of, wait_until
 from tests.support.command import recover, run
 from tests.support.processes import Process, equal_copies, start_all
 from tests.support.restores import ALL, Machines
@@ -104,6 +105,20 @@ def test_a_restored_member_replaces_its_cluster_as_advised(machines):
         machines.wipe(number)
         machines.start(number)
     machines.assert_one_cluster("old")
+
+
+@pytest.mark.slow
+def test_an_election_during_the_check_is_no_excuse(machines, monkeypatch):
+    """A cluster that had a leader when it was first asked still counts while it is between two leaders."""
+
+    def depose_the_leader(check, rival):
+        for node in map(node_of, machines.nodes.values()):
+            node.engine.elections.is_held_back = True
+            node.call_and_wait(partial(node.engine.elections.step_down, node.engine.state.term + 1))
+        return True
+
+    monkeypatch.setattr(RivalCheck, "_may_give_way", depose_the_leader)
+    assert FOUND in restore_a_member(machines)
 
 
 def test_deleting_the_note_is_not_enough(twins):
