@@ -131,7 +131,8 @@ def test_deleting_the_note_is_not_enough(twins):
 
 @pytest.mark.slow
 def test_a_node_that_gives_up_has_changed_nothing(twins, monkeypatch):
-    """While a node may still give up, it accepts no write, member or program, and uploads nothing."""
+    """While a node may still give up, it accepts no write, member or program, and uploads nothing. Its next start
+    counts as the first again."""
     address = twins.addresses[1]
     archive = twins.root / "archive"
 
@@ -147,6 +148,8 @@ def test_a_node_that_gives_up_has_changed_nothing(twins, monkeypatch):
     refusal_of(twins, 1, archive=archive)
     assert list(archive.rglob("*")) == []
     assert twins.nodes[0].status().other_cluster == ()
+    (twins.path(1) / "superseded").unlink()
+    refusal_of(twins, 1)
 
 
 @pytest.mark.slow
