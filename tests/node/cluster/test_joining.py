@@ -8,7 +8,7 @@ import pytest
 
 from replidict import ReplicatedDict
 from replidict.node.cluster import joining
-from tests.support.clusters import cluster, credentials, free_addresses, wait_until
+from tests.support.clusters import cluster, free_addresses, wait_until
 
 
 def is_checking():
@@ -50,10 +50,10 @@ def test_a_fellow_member_that_is_in_another_cluster_is_noticed(tmp_path, caplog)
     with cluster(tmp_path, 2) as nodes:
         named, own = (d.status().address for d in nodes)
         nodes[1]["key"] = "mine"
-    with ReplicatedDict(tmp_path / "named", address=named, **credentials()) as other:
+    with ReplicatedDict(tmp_path / "named", address=named) as other:
         other["key"] = "theirs"
-        with ReplicatedDict(tmp_path / "n1", address=own, join=named, **credentials()) as d:
+        with ReplicatedDict(tmp_path / "n1", address=own, join=named) as d:
             wait_until(lambda: f"To join {named}, give this node an empty directory" in caplog.text, "it warns")
             assert d.status().keys == 1
-        with ReplicatedDict(tmp_path / "empty", address=own, join=named, timeout=60, **credentials()) as d:
+        with ReplicatedDict(tmp_path / "empty", address=own, join=named, timeout=60) as d:
             assert d.get("key", linearizable=True) == "theirs"
