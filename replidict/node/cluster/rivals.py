@@ -53,6 +53,7 @@ class RivalCheck:
         self._source = source
         self._path = state.directory
         self._identity = node.store.member.identity
+        self._id_and_address = self._identity.node_id, self._identity.address  # copies of a directory share the id
         self._origin = node.engine.lineage().origin
         self._old_clusters = old_clusters(node.store.member.recovered)
         self._wait = min(Timeouts.of(state.options).handshake, timeout / 3)
@@ -84,7 +85,7 @@ class RivalCheck:
     def _may_give_way(self, rival: Status) -> bool:
         """Whether a rival may be a survivor that has yet to notice the loss of its majority, or a restored node that
         is about to give up."""
-        return bool(rival.peers) or rival.node_id > self._identity.node_id
+        return bool(rival.peers) or (rival.node_id, rival.address) > self._id_and_address
 
     def _ask_all(self, addresses: Iterable[str], keep: Callable[[Status], bool]) -> dict[str, Status]:
         """Ask these addresses in parallel, and return those answers that `keep` accepts."""
@@ -102,7 +103,7 @@ class RivalCheck:
             suppress(ReplidictError, ValueError),
             Client(address, security=self._security, timeout=self._wait, any_name=True) as client,
         ):
-            if client.node_id == self._identity.node_id:
+            if (client.node_id, client.node_address) == self._id_and_address:
                 self._is_listed = True  # under another name
             elif self._has_this_dict(client):
                 return client.request(GetStatusRequest).status

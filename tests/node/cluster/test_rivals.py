@@ -5,8 +5,10 @@ from __future__ import annotations
 
 import re
 import shlex
+import shutil
 import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
@@ -119,6 +121,27 @@ def test_an_election_during_the_check_is_no_excuse(machines, monkeypatch):
 
     monkeypatch.setattr(RivalCheck, "_may_give_way", depose_the_leader)
     assert FOUND in restore_a_member(machines)
+
+
+@pytest.mark.slow
+def test_one_copy_of_a_restored_directory_opens(machines, monkeypatch):
+    """Copies of one restored directory have the same node id. Even if they start together, exactly one opens."""
+    machines.create_backup()
+    machines.restore(0)
+    for number in (1, 2):
+        shutil.copytree(machines.path(0), machines.path(number))
+    both = threading.Barrier(2, timeout=60)
+    check = RivalCheck.run
+
+    def check_together(self):
+        both.wait()
+        check(self)
+
+    monkeypatch.setattr(RivalCheck, "run", check_together)
+    with ThreadPoolExecutor() as pool:
+        starts = [pool.submit(machines.start, number) for number in (1, 2)]
+    [refusal] = [start.exception() for start in starts if start.exception()]
+    assert FOUND in str(refusal)
 
 
 def test_deleting_the_note_is_not_enough(twins):
