@@ -122,9 +122,10 @@ class RivalCheck:
     def _give_up(self, rivals: Iterable[str]) -> NoReturn:
         text = (
             f"It was restored or recovered, but its dict was found running at {', '.join(sorted(rivals))}, as another "
-            "cluster. Nothing was deleted. To join that cluster, start this node with an empty directory. To replace "
-            "that cluster and give up its later writes, stop all its nodes, delete the file "
-            f"{self._path / SUPERSEDED}, start this node, and then start the others with empty directories."
+            "cluster. Nothing was deleted. Check which of them has your latest data. To join that cluster and give up "
+            "what only this node has, start this node with an empty directory. To replace that cluster and give up "
+            f"what only it has, stop all its nodes, delete the file {self._path / SUPERSEDED}, start this node, and "
+            "then start the others with empty directories."
         )
         write_atomically(self._path / SUPERSEDED, f"{text}\n")
         raise RemovedError(f"{self._path} was not opened. {text}")

@@ -88,7 +88,7 @@ def restore_a_member(machines):
 @pytest.mark.slow
 def test_a_restored_member_joins_as_advised(machines):
     """A member that was restored by mistake is refused, and gets all the data with an empty directory."""
-    assert "To join that cluster, start this node with an empty directory" in restore_a_member(machines)
+    assert "start this node with an empty directory" in restore_a_member(machines)
     machines.wipe(2)
     machines.start(2)
     machines.assert_one_cluster("old", "later")
@@ -142,6 +142,14 @@ def test_one_copy_of_a_restored_directory_opens(machines, monkeypatch):
         starts = [pool.submit(machines.start, number) for number in (1, 2)]
     [refusal] = [start.exception() for start in starts if start.exception()]
     assert FOUND in str(refusal)
+
+
+def test_the_refused_node_may_have_the_newer_data(twins):
+    """The cluster that runs may come from an old backup, so the advice says what joining it gives up."""
+    twins.start(1, discover=None)["later"] = True
+    twins.stop(1)
+    assert "later" not in twins.start(0)
+    assert "To join that cluster and give up what only this node has," in refusal_of(twins, 1)
 
 
 def test_deleting_the_note_is_not_enough(twins):
