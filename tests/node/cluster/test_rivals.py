@@ -3,19 +3,22 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import shutil
 import socket
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from replidict import NotCommitted, RemovedError, ReplicatedDict, ReplidictError
+from replidict import RemovedError, ReplicatedDict, ReplidictError
 from replidict.node.cluster.rivals import RivalCheck
 from replidict.security import split_address
 from replidict.storage.offline import inspect
@@ -168,8 +171,8 @@ def test_a_node_that_gives_up_has_changed_nothing(twins, monkeypatch):
     archive = twins.root / "archive"
 
     def use_it_and_start_a_rival():
-        assert "still checking" in run(address, "set", "key", "value", "--timeout", "1").output
-        with pytest.raises(NotCommitted):
+        assert "still checking" in run(address, "set", "key", "value", "--timeout", "60").output
+        with pytest.raises(ReplidictError, match="could not join"):
             twins.start(2, discover=None, join=address, timeout=0.5)
         with pytest.raises(ReplidictError), ReplicatedDict.connect(address, timeout=0.5) as d:
             d["key"] = "value"
@@ -196,6 +199,20 @@ def test_every_kind_of_node_is_checked(twins, certificates, how):
     }[how]
     twins.start(0)["new"] = True
     assert twins.addresses[0].rpartition(":")[2] in refusal_of(twins, 1)
+
+
+def test_a_node_is_checked_before_uwsgi_forks(twins, monkeypatch):
+    """A node whose threads start only at its first use is refused, too. Without a rival, it then serves clients."""
+    twins.start(0)
+    master = SimpleNamespace(has_threads=1, worker_id=lambda: 0, masterpid=os.getpid, numproc=3)
+    monkeypatch.setitem(sys.modules, "uwsgi", master)
+    refusal_of(twins, 1)
+    twins.stop(0)
+    (twins.path(1) / "superseded").unlink()
+    d = twins.start(1)
+    monkeypatch.delitem(sys.modules, "uwsgi")
+    d["new"] = "value"
+    assert run(twins.addresses[1], "get", "new").output == "value\n"
 
 
 @pytest.mark.slow
