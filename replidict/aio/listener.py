@@ -8,9 +8,11 @@ from inspect import isawaitable
 from typing import Any, Self
 
 from replidict.aio.calls import must_end
+from replidict.aio.waiting import Inbox, TaskWaiter
 from replidict.aio.watch import AT_ONCE, Watch
 from replidict.api.listener import BaseListener
 from replidict.api.watch import Event
+from replidict.options import Seconds
 
 _listeners: set[Listener] = set()
 """Keeps the running listeners alive. An event loop has only weak references to its tasks, and the program may drop its
@@ -64,6 +66,13 @@ class Listener(BaseListener):
                 self._log_failure(event)
             if count % AT_ONCE == 0:
                 await asyncio.sleep(0)
+
+    async def catch_up(self, timeout: Seconds | None = None) -> bool:
+        """Wait until the callback has handled what this dict has seen so far. See `replidict.Listener.catch_up`."""
+        if self._task is asyncio.current_task():
+            return False
+        inbox = Inbox(asyncio.get_running_loop(), self._copy.step_end)
+        return await TaskWaiter(self._copy, inbox).run(self._catch_up(timeout))
 
     async def close(self) -> None:
         """Stop the calls, and wait for one that is running, up to the dict's timeout.

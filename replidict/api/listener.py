@@ -5,6 +5,7 @@ Rules:
 1. A listener remembers the last event of each key that exists. It reports a snapshot as the differences from those.
 2. Values stay encoded until they are reported, so one that can't be decoded doesn't block the others.
 3. The first snapshot is reported only if the program has asked for it, or if it arrives after `on_change` has returned.
+4. A listener is not restarted in a forked child, which would repeat its side effects. The parent logs that once.
 """
 
 from __future__ import annotations
@@ -15,11 +16,20 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from operator import attrgetter
 from typing import Any, Self, TypeAlias
+from weakref import WeakKeyDictionary
 
 from replidict.api.core import DictCore, Unpicklable
 from replidict.api.watch import BaseWatch, Change, Event, Watch
-from replidict.calls.arguments import check_has_run
+from replidict.calls.arguments import check_has_run, seconds_of
 from replidict.errors import DecodingError, ReplidictError, brief
+from replidict.local_copy.waiting import Steps, ThreadWaiter
+from replidict.options import Seconds
+from replidict.runtime.fork_hooks import (
+    in_forked_child,
+    in_parent_after_fork,
+    is_starting_program,
+    workers_will_be_forked,
+)
 from replidict.runtime.threads import in_node_thread
 
 logger = logging.getLogger(__name__)
@@ -27,6 +37,32 @@ logger = logging.getLogger(__name__)
 Callback: TypeAlias = Callable[[Event[Any, Any]], object]
 
 USE_AIO = "use `await d.aio.on_change(...)`"
+
+FIRST_PAUSE = 0.0005
+LONGEST_PAUSE = 0.02
+"""The pauses between the checks of `catch_up` double up to this many seconds."""
+
+_unwarned: WeakKeyDictionary[BaseListener, str] = WeakKeyDictionary()
+"""The listeners for which no fork has been logged, each with a description of its keys."""
+
+
+def _warn_of_fork() -> None:
+    """Log that forked children get no calls, once for each open listener."""
+    if not _unwarned or is_starting_program():
+        return
+    listeners = [reference() for reference in _unwarned.keyrefs()]  # other threads may add listeners meanwhile
+    for listener in filter(None, listeners):
+        keys = _unwarned.pop(listener, None)
+        if keys is not None and not listener._is_over:
+            logger.warning(
+                "on_change() for %s was called before a fork, so the child processes get no calls. If they need "
+                "them, as a server's workers may, call on_change() in each child",
+                keys,
+            )
+
+
+in_parent_after_fork(_warn_of_fork)
+in_forked_child(_unwarned.clear)
 
 
 class BaseListener(Unpicklable):
@@ -48,6 +84,10 @@ class BaseListener(Unpicklable):
         self._timeout = core.timeout
         # The last event of each existing key, to compare snapshots with.
         self._known: dict[Hashable, Event[Any, Any]] = {}
+        self._handled = -1  # the calls for all changes up to this revision have ended
+        _unwarned[self] = watch._reader.what
+        if workers_will_be_forked():  # uWSGI will run no hook in this process
+            _warn_of_fork()
 
     @property
     def _is_over(self) -> bool:
@@ -60,10 +100,13 @@ class BaseListener(Unpicklable):
             if self._watch._reader.shows_snapshots:
                 return self._events(first)
             self._known = {event.key: event for event in first.events}
+            self._handled = first.revision
         return iter(())
 
     def _events(self, change: Change[Any, Any]) -> Iterator[Event[Any, Any]]:
         """Yield the events to report, until the listener is closed."""
+        if change.kind != "snapshot":
+            self._handled = change.revision - 1  # the revisions since the last change were those of other keys
         for event in self._differences(change) if change.kind == "snapshot" else change.events:
             if self._is_over:
                 return
@@ -71,6 +114,24 @@ class BaseListener(Unpicklable):
             if event.kind == "set":
                 self._known[event.key] = event._replace(previous=None)
             yield event._replace(previous=None if last_event is None else last_event.value)
+        self._handled = change.revision
+
+    def _catch_up(self, timeout: Seconds | None) -> Steps[bool]:
+        """Wait until the copy's revision is handled. This polls, because changes to other keys don't wake a watch."""
+        reader = self._watch._reader
+        revision = self._copy.revision
+        seconds = self._timeout if timeout is None else seconds_of(timeout, "timeout")
+        deadline = self._copy.clock() + seconds
+        pause = FIRST_PAUSE
+        while not self._is_over and not reader.cursor.inherited:
+            if self._handled >= revision or reader.is_idle_at(revision):
+                return True
+            seconds_left = deadline - self._copy.clock()
+            if seconds_left <= 0:
+                break
+            yield min(pause, seconds_left)
+            pause = min(2 * pause, LONGEST_PAUSE)
+        return False
 
     def _differences(self, snapshot: Change[Any, Any]) -> list[Event[Any, Any]]:
         """Return an event for each key that differs between a snapshot and what was last reported."""
@@ -141,13 +202,40 @@ class Listener(BaseListener):
             except BaseException:  # noqa: BLE001 -- even `sys.exit`, which would end only this thread
                 self._log_failure(event)
 
+    @property
+    def _would_wait_for_itself(self) -> bool:
+        return self._thread is threading.current_thread() or in_node_thread()
+
+    def catch_up(self, timeout: Seconds | None = None) -> bool:
+        """Wait until the callback has handled the first snapshot, and every change that this dict has seen so far.
+
+        That includes the dict's own completed writes. To include those of all other processes, call `barrier` first.
+
+        Args:
+            timeout: Seconds to wait, or None for the dict's timeout.
+
+        Returns:
+            True once those calls have ended, even if they raised an error. False after the timeout, and at once if the
+            listener or the dict is closed, in the callback itself, or in a forked child.
+
+        Example:
+            >>> d["flags/dark"] = True
+            >>> events = []
+            >>> with d.on_change(events.append, prefix="flags/", snapshot=True) as listener:
+            ...     listener.catch_up(), events[0].key
+            (True, 'flags/dark')
+        """
+        if self._would_wait_for_itself:
+            return False
+        return ThreadWaiter(self._copy).run(self._catch_up(timeout))
+
     def close(self) -> None:
         """Stop the calls, and wait for one that is running, up to the dict's timeout.
 
         Thread-safe and idempotent. The callback itself may call this.
         """
         self._watch.close()
-        if self._thread is threading.current_thread() or in_node_thread():
+        if self._would_wait_for_itself:
             return
         self._thread.join(self._timeout)
         if self._thread.is_alive():

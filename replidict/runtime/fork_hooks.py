@@ -30,6 +30,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from traceback import walk_stack
 from types import BuiltinFunctionType
 from typing import Any, Protocol, TypeVar
 
@@ -78,6 +79,19 @@ def in_forked_child(function: Callable[[], object]) -> None:
     """Register a function to be called in every child that is forked from now on. Functions are called in order of
     registration."""
     _functions.append(function)
+
+
+def in_parent_after_fork(function: Callable[[], object]) -> None:
+    """Register a function to be called after each fork of this process, except for those that uWSGI makes."""
+    if sys.platform != "win32":
+        os.register_at_fork(after_in_parent=function)
+
+
+def is_starting_program() -> bool:
+    """Whether the current fork only starts another program. That runs the fork hooks with `preexec_fn`, gevent and
+    uvloop."""
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(sys._getframe()))
+    return any(name in ("subprocess", "asyncio.subprocess", "gevent.subprocess") for name in modules)
 
 
 FORK_WAIT = 1.0
