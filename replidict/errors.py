@@ -237,7 +237,7 @@ class LostChangeWarning(UserWarning):
     Change the value with `ReplicatedDict.edit` or, in a transaction, pass `writeback=True`.
 
     A statement like `d[key] += 1` gets this warning if it overwrites another writer's change. Use `increment`, `edit`
-    or `transact` instead.
+    or `transact` instead. An `edit` block gets it for assigning a value to its variable that is never read.
 
     This is an aid, and misses many cases. It looks at statements such as `d[key][name] = value` and
     `d[key].append(item)`, and at the values that a transaction has read. Outside a transaction, it can't see a change

@@ -356,9 +356,8 @@ def waiting_for(blocking: object, timeout: Seconds | None, answer_timeout: float
     return True, timeout
 
 
-def not_obtained(waiter: Waiter, name: str, seconds: float, method: str = "acquire") -> Steps[LockTimeout]:
-    """Return the error for a `with` block whose lock was not acquired in time. It names up to three holders, and
-    suggests a longer timeout for `method`."""
+def why_not_obtained(waiter: Waiter, name: str, seconds: float, advice: str) -> Steps[str]:
+    """Explain why a lock was not acquired in time. If it is held, name up to three holders, and add `advice`."""
     copy = waiter.copy
     holder_texts = []
     with suppress(ReplidictError):
@@ -368,10 +367,8 @@ def not_obtained(waiter: Waiter, name: str, seconds: float, method: str = "acqui
                 note = " (this process)" if ticket.holder == copy.locks.holder else ""
                 holder_texts.append(f"{ticket.holder}{note} {ticket.info}".strip())
     if held_by := "; ".join(holder_texts):
-        why = f"it is held by {held_by}. Try again, or wait longer with {method}(timeout=...)"
-    else:
-        why = why_unanswered(copy, seconds)
-    return LockTimeout(f"the lock {name!r} was not obtained within {rounded(seconds)} s: {why}")
+        return f"it is held by {held_by}. {advice}"
+    return why_unanswered(copy, seconds)
 
 
 # -- lock -------------------------------------------------------------------------------------------------------------
@@ -424,9 +421,12 @@ class BaseLock(Unpicklable):
         return held
 
     def _enter(self, waiter: Waiter) -> Steps[Held]:
-        held = yield from self._acquire(waiter, True, self._core.timeout, warn=False)
+        seconds = self._core.timeout
+        held = yield from self._acquire(waiter, True, seconds, warn=False)
         if held is None:
-            raise (yield from not_obtained(waiter, self.name, self._core.timeout))
+            advice = "Try again, or wait longer with acquire(timeout=...)"
+            why = yield from why_not_obtained(waiter, self.name, seconds, advice)
+            raise LockTimeout(f"the lock {self.name!r} was not obtained within {rounded(seconds)} s: {why}")
         return held
 
     def _release(self, waiter: Waiter, n: int) -> Steps[None]:

@@ -13,7 +13,6 @@ Rules:
 
 from __future__ import annotations
 
-import sys
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable
@@ -42,7 +41,7 @@ from replidict.runtime.cancellation import is_interrupted
 from replidict.runtime.fork_hooks import process_id
 from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.runtime.operating_system import system_timeout
-from replidict.runtime.threads import Latch, OwnThread, clock, in_node_thread, in_own_thread
+from replidict.runtime.threads import Latch, OwnThread, clock, in_node_thread, in_own_thread, running_loop
 
 logger = Logger(__name__)
 
@@ -232,9 +231,7 @@ class Futures:
     def _await_room(self, offset: int) -> None:
         """Block the caller while the unanswered writes take too much memory (`BACKLOG_BYTES`). A write's `offset` is
         the total size of all writes submitted up to it. Node threads, helper threads and event loops never wait."""
-        get_running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
-        in_event_loop = get_running_loop is not None and get_running_loop() is not None
-        if in_node_thread() or in_own_thread() or in_event_loop:
+        if in_node_thread() or in_own_thread() or running_loop() is not None:
             return
 
         # Make `CHECK_BYTES` more room than is needed now, so that the next few writes need no check.

@@ -190,6 +190,12 @@ def in_node_thread() -> bool:
     return get_ident() in _stepping
 
 
+def running_loop() -> object:
+    """Return the event loop that the calling thread is running, or None. This doesn't import asyncio."""
+    get_running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
+    return None if get_running_loop is None else get_running_loop()
+
+
 @contextmanager
 def node_thread() -> Iterator[None]:
     """A context manager that marks the calling thread as one that runs a node."""

@@ -80,15 +80,15 @@ def is_provisional(directory: Path) -> bool:
 
 def in_use(directory: Path) -> InUseError:
     """Return the error for a directory that is already locked."""
-    share = ". If several programs need the dict at once, pass share=True in each of them"
     if any(each.holds(directory) for reference in _locks.keyrefs() if (each := reference()) is not None):
         return InUseError(
             f"{directory} is in use by another ReplicatedDict of this process, perhaps from an earlier run of a "
-            f"notebook cell: call its close() first{share}"
+            "notebook cell: call its close() first, or restart the notebook's kernel. After that, you can open the "
+            "dict several times if you pass share=True each time"
         )
     return InUseError(
         f"{directory} is in use by another process, such as a second worker or the reloader of a web server: stop "
-        f"that process{share}"
+        "that process. If several programs need the dict at once, pass share=True in each of them"
     )
 
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import Counter
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from functools import partial
+from textwrap import indent
 
 import pytest
 
-from replidict import EncodingError, LockTimeout, ReplidictError, TransactionConflict
+from replidict import EncodingError, LockTimeout, LostChangeWarning, ReplidictError, TransactionConflict
 from replidict.testing import Cluster
 from tests.support.aio import in_a_loop, never_blocks_a_loop
 from tests.support.clusters import STEADY, wait_until
@@ -65,6 +67,26 @@ def test_the_key_keeps_its_ttl_and_its_lease(d):
             with d.edit(key) as items:
                 items.append(1)
     assert d.snapshot() == {"session": [1]} and d.ttl("session") is not None
+
+
+@in_a_loop
+async def test_a_ttl_replaces_the_deadline_and_the_lease(any_dict):
+    """`ttl=` works as for `set`, even if an existing value is unchanged. An unchanged default is still not stored."""
+    d = any_dict
+    with d.lease(60) as lease:
+        d.set("changed", {}, lease=lease)
+        d.set("same", {"tea": 1}, ttl=100)
+        for key in ("new", "changed", "same"):
+            with d.edit(key, {}, ttl=3600) as cart:
+                cart["tea"] = 1
+    d["b/typed"] = {"items": [], "note": "kept"}
+    for key in ("typed", "untouched"):
+        async with d.aio.sub("b/", type=Cart, keep_unknown=True).edit(key, Cart(), ttl=3600):
+            pass
+    assert set(d) == {"new", "changed", "same", "b/typed"} and d["b/typed"]["note"] == "kept"
+    assert all(d.ttl(key) > 3000 for key in d)
+    with pytest.raises(ValueError, match="ttl="), d.edit("new", ttl=-1):
+        pytest.fail("the block has run")
 
 
 def test_nothing_is_stored_without_a_change_or_after_an_error(d):
@@ -129,6 +151,7 @@ def test_another_kind_of_write_is_not_overwritten(d, key, write):
         items.append(1)
         write(d, key)
     assert conflict.value.keys == (key,) and d[key] == [0]
+    assert "If the block itself wrote the key, that write was made" in str(conflict.value)
 
 
 def replace(t, key):
@@ -136,13 +159,112 @@ def replace(t, key):
     t[key] = [0]
 
 
-def test_losing_the_turn_is_no_error(d):
+def test_losing_the_turn_is_no_error(d, caplog):
     """If the lock of an `edit` is broken, the change is still stored, provided that nobody else has written the key."""
     with d.edit("list", []) as items:
         [lock] = d.locks()
         assert d.break_lock(lock.name, token=lock.token)
         items.append(1)
     assert d["list"] == [1]
+    d.close()  # writes the node's log records
+    assert "replidict.transact" not in caplog.text
+
+
+def test_a_conflict_says_that_the_turn_was_lost(d):
+    """If the key is written after an edit has lost its turn, the error mentions that loss."""
+    with pytest.raises(TransactionConflict, match="lost its turn"), d.edit("list", []) as items:
+        [lock] = d.locks()
+        d.break_lock(lock.name, token=lock.token)
+        d["list"] = [0]
+        items.append(1)
+
+
+@pytest.mark.parametrize("is_awaited", [False, True])
+@in_a_loop
+async def test_a_blocking_edit_does_not_freeze_its_event_loop(d, is_awaited):
+    """A blocking edit fails at once if another task of its loop has the turn. It may edit another key meanwhile, and
+    the same key afterwards."""
+    has_turn, may_end = asyncio.Event(), asyncio.Event()
+
+    async def hold():
+        async with AsyncExitStack() as stack:
+            if is_awaited:
+                await stack.enter_async_context(d.aio.edit("list", []))
+            else:
+                stack.enter_context(d.edit("list", []))
+            has_turn.set()
+            await may_end.wait()
+
+    def add(key):
+        with d.edit(key, []) as items:
+            items.append(1)
+
+    holder = asyncio.create_task(hold())
+    await has_turn.wait()
+    with pytest.raises(LockTimeout, match=r"'list'.*another task.*d\.aio\.edit"):
+        add("list")
+    add("other")
+    may_end.set()
+    await holder
+    add("list")
+    assert d.snapshot() == {"other": [1], "list": [1]}
+
+
+@in_a_loop
+async def test_async_with_names_the_asyncio_method(d):
+    """`async with d.edit(...)` says what to use. Code that accepts both kinds of context manager can still tell."""
+    with pytest.raises(TypeError, match=r"use d\.aio\.edit"):
+        async with d.edit("list", []):
+            pytest.fail("the block has run")
+    assert not hasattr(d.edit("list"), "__aenter__")
+
+
+def run_block(d, place, block):
+    """Run a block that edits `cart` in a module, a function or a coroutine. Another edit then reuses the variable."""
+    d["cart"] = [2, 1]
+    header = "async with d.aio.edit('cart') as cart:" if place == "coroutine" else "with d.edit('cart') as cart:"
+    source = f"{header}\n{indent(block, ' ')}\n{header}\n cart.append(0)"
+    if place == "function":
+        source = f"def run():\n{indent(source, ' ')}\nrun()"
+    elif place == "coroutine":
+        source = f"async def run():\n{indent(source, ' ')}\nasyncio.run(run())"
+    exec(source, {"d": d, "asyncio": asyncio})
+
+
+PLACES = ["module", "function", "coroutine"]
+
+LOST_ASSIGNMENTS = [
+    "cart = [item for item in cart if item != 1]",
+    "cart.append(3); cart = cart[-2:]",
+    "cart = sorted(cart); cart = cart[:1]",
+    "if cart:\n cart = []\nelse:\n cart.append(1)",
+]
+
+HARMLESS_ASSIGNMENTS = [
+    "cart += [3]",
+    "cart = None",
+    "cart = sorted(cart); d['cart'] = cart",
+    "if not cart:\n cart = []",
+    "if cart:\n cart = sorted(cart); str(cart)\nelse:\n cart = []",
+    "for _ in 'ab':\n cart.append([]); cart = cart[-1]",
+]
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_an_assignment_that_is_never_read_gets_a_warning(d, place):
+    """Assigning to the block's variable gets one warning, which points at the program and says what to write."""
+    for block in LOST_ASSIGNMENTS:
+        with pytest.warns(LostChangeWarning, match=r"edit of 'cart'.*cart\[:\] =") as warned:
+            run_block(d, place, block)
+        assert [each.filename for each in warned] == ["<string>"]
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_a_block_may_reuse_its_variable(d, place, recwarn):
+    """There is no warning if the variable still has the value, has another type, or is read."""
+    for block in HARMLESS_ASSIGNMENTS:
+        run_block(d, place, block)
+        assert LostChangeWarning not in [each.category for each in recwarn], block
 
 
 def test_the_wait_for_a_turn_ends(d):
@@ -150,7 +272,7 @@ def test_the_wait_for_a_turn_ends(d):
     The other thread's change is stored."""
 
     def edit():
-        with pytest.raises(LockTimeout, match=r"'list'.*edit\(timeout="), d.edit("list", [], timeout=2.5):
+        with pytest.raises(LockTimeout, match=r"edit of 'list'.*turn.*edit\(timeout="), d.edit("list", [], timeout=2.5):
             pytest.fail("the block has run")
 
     with d.edit("list", []) as items:  # for longer than the ttl of its lock

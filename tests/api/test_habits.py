@@ -81,8 +81,9 @@ def test_a_directory_is_opened_again(tmp_path):
     """Opening a directory that is in use raises an error with advice, which depends on whether this process or another
     one has it open."""
     with ReplicatedDict(tmp_path, options=QUICK):
-        with pytest.raises(InUseError, match=r"this process.*notebook.*close\(\).*share=True"):
-            ReplicatedDict(tmp_path)
+        for share in (False, True):
+            with pytest.raises(InUseError, match=r"this process.*notebook.*close\(\).*share=True"):
+                ReplicatedDict(tmp_path, share=share)
         program = f"import replidict; replidict.ReplicatedDict({str(tmp_path)!r})"
         failed = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert "reloader" in failed.stderr and "share=True" in failed.stderr

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
+import subprocess
 import sys
 import threading
 from dataclasses import dataclass, replace
@@ -83,7 +85,7 @@ def test_after_falling_behind_it_gets_the_differences(tmp_path, kind):
     with alone(tmp_path / "d", kind, options=FORGETFUL, timeout=60) as d:
         d.update(same=0, gone=0, busy=0)
         # The callback blocks at its first event, while more changes are made than the history holds.
-        with d.on_change(lambda event: events.put(event) or may_continue.wait(60)):
+        with d.on_change(lambda event: events.put(event) or may_continue.wait(60)) as listener:
             d["first"] = 0
             events.next()
             del d["gone"]
@@ -91,6 +93,7 @@ def test_after_falling_behind_it_gets_the_differences(tmp_path, kind):
                 d["busy"] = number
             d["new"] = 0
             may_continue.set()
+            assert listener.catch_up() and events.qsize() == 3
             assert events.next(3) == [("set", "busy", 50, 0), ("set", "new", 0, None), ("delete", "gone", None, 0)]
             d["last"] = 0
             assert events.next() == [("set", "last", 0, None)]
@@ -252,6 +255,90 @@ def test_a_forked_child_gets_no_calls(tmp_path):
     with alone(tmp_path / "d", "attached", options=QUICK, timeout=60) as d, d.on_change(events.put) as listener:
         assert in_child(lambda: (d.update(a=1), listener.close(), events.empty())) == "(None, None, True)"
         assert events.next() == [("set", "a", 1, None)]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="there is no fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_fork_is_logged_once_for_each_open_listener(d, caplog):
+    """The first fork logs that children get no calls, and `catch_up` returns False there. Nothing is logged for a
+    closed listener, or for starting another program."""
+    closed = d.on_change(repr, "closed")
+    closed.close()
+    with d.on_change(repr, "open") as listener:
+        subprocess.run(["true"], preexec_fn=os.getpid, check=True)
+        assert "on_change" not in caplog.text
+        assert [in_child(listener.catch_up) for _ in range(2)] == ["False", "False"]
+    [warning] = [text for text in caplog.messages if "on_change" in text]
+    assert "'open'" in warning and "in each child" in warning
+
+
+def test_listening_before_uwsgi_forks_is_logged(d, caplog, monkeypatch):
+    """uWSGI runs no fork hook in its master, so the warning comes when the listener is opened there."""
+    monkeypatch.setattr("replidict.api.listener.workers_will_be_forked", lambda: True)
+    with d.on_change(repr):
+        assert "in each child" in caplog.text
+
+
+@pytest.mark.parametrize("prefix", ["a/", "b/"])
+@in_a_loop
+async def test_catch_up_waits_for_the_snapshot_and_for_own_writes(any_dict, prefix):
+    """After `catch_up`, a callback in a thread or a task has handled the first values and each write. It also returns
+    if only other keys have changed."""
+    view = any_dict.sub(prefix)
+    view.update(x=0, y=0)
+    of_thread, of_task = {}, {}
+    with view.on_change(lambda event: of_thread.update({event.key: event.value}), snapshot=True) as in_thread:
+        async with view.aio.on_change(lambda event: of_task.update({event.key: event.value}), snapshot=True) as in_task:
+            for key in ("other", prefix + "x", "other"):
+                any_dict.increment(key)
+                assert in_thread.catch_up() and of_thread == view.snapshot()
+                assert await in_task.catch_up() and of_task == view.snapshot()
+    assert not in_thread.catch_up() and not await in_task.catch_up()
+
+
+@pytest.mark.parametrize("snapshot", [False, True])
+def test_catch_up_times_out_while_a_call_is_running(d, snapshot):
+    """`catch_up` returns False after its own timeout or the dict's, until the call has ended."""
+    may_end = threading.Event()
+    d["a"] = 0
+    set_timeout(d, 0.01)
+    with d.on_change(lambda event: may_end.wait(60), snapshot=snapshot) as listener:
+        if not snapshot:
+            d.set("a", 1, timeout=60)
+        assert not listener.catch_up(0) and not listener.catch_up()
+        may_end.set()
+        assert listener.catch_up(60)
+
+
+@in_a_loop
+async def test_catch_up_does_not_wait_for_later_changes(d):
+    """`catch_up` returns although the callback is busy with a change that came after it was called."""
+    permits = asyncio.Semaphore(0)
+    async with d.aio.on_change(lambda event: permits.acquire(), "key") as listener:
+        d["key"] = 1
+        d["other"] = 1
+        caught_up = asyncio.create_task(listener.catch_up())
+        await asyncio.sleep(0)
+        d["key"] = 2
+        permits.release()
+        assert await caught_up
+        permits.release()
+
+
+@in_a_loop
+async def test_a_callback_does_not_wait_for_itself(d):
+    """In the callback, `catch_up` returns False at once."""
+    results = []
+
+    async def report(event):
+        results.append(await in_task.catch_up(3600))
+
+    with d.on_change(lambda event: results.append(in_thread.catch_up(3600))) as in_thread:
+        async with d.aio.on_change(report) as in_task:
+            d["a"] = 1
+            assert in_thread.catch_up() and await in_task.catch_up()
+    assert results == [False, False]
 
 
 def test_likely_mistakes_are_explained(d):

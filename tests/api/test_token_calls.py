@@ -35,6 +35,10 @@ async def inside(manager: Any, body: Any = lambda entered: None) -> Any:
         return await done(body(entered))
 
 
+async def catch_up(listener):
+    assert await done(listener.catch_up())
+
+
 async def open_schedule(d, prefix):
     schedule = await done(d.queue(prefix).schedule("nightly", 1, every=10**9))
     await done(schedule.close())
@@ -90,7 +94,7 @@ NAMING = {
     "ReplicatedDict.versioned": (READS, lambda d, k: d.versioned(k)),
     "ReplicatedDict.ttl": (READS, lambda d, k: d.ttl(k)),
     "ReplicatedDict.watch": (READS, lambda d, k: inside(d.watch(k, snapshot=True), lambda watch: watch.next(60))),
-    "ReplicatedDict.on_change": (READS, lambda d, k: inside(d.on_change(repr, k))),
+    "ReplicatedDict.on_change": (READS, lambda d, k: inside(d.on_change(repr, k, snapshot=True), catch_up)),
     "ReplicatedDict.leader": (READS, lambda d, k: blocking(d).leader(k)),
     "ReplicatedDict.sub": (READS, lambda d, k: d.sub(k[:-1]).get(k[-1])),
     "ReplicatedDict.__setitem__": (WRITES, lambda d, k: blocking(d).__setitem__(k, 2)),
@@ -102,7 +106,10 @@ NAMING = {
     "ReplicatedDict.replace": (WRITES, lambda d, k: d.replace(k, 2, revision=1)),
     "ReplicatedDict.set_if": (WRITES, lambda d, k: d.set_if(k, 2, revision=None)),
     "ReplicatedDict.setdefault": (WRITES, lambda d, k: d.setdefault(k, 2)),
-    "ReplicatedDict.edit": (WRITES, lambda d, k: inside(d.edit(k + "/new", []), lambda items: items.append(1))),
+    "ReplicatedDict.edit": (
+        WRITES,
+        lambda d, k: inside(d.edit(k + "/new", [], ttl=600), lambda items: items.append(1)),
+    ),
     "ReplicatedDict.increment": (WRITES, lambda d, k: d.increment(k, ttl=600)),
     "ReplicatedDict.expire": (WRITES, lambda d, k: d.expire(k, 600)),
     "ReplicatedDict.delete": (WRITES, lambda d, k: d.delete(k)),

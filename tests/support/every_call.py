@@ -112,6 +112,7 @@ async def watches(d, n):
     await do(d.set(key, n))
     await do(of_key.next(60))
     await do(of_key.next(0))
+    await do(listener.catch_up())
     await do(of_key.close())
     await do(of_prefix.close())
     await do(listener.close())

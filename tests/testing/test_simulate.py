@@ -349,13 +349,14 @@ def test_edits_and_listeners_are_simulated() -> None:
     heard: dict[int, list[float]] = {}
 
     async def program(d: Any, node: int, random: random.Random) -> None:
-        await d.on_change(lambda event: heard.update({node: event.value}), "items", snapshot=True)
+        listener = await d.on_change(lambda event: heard.update({node: event.value}), "items", snapshot=True)
         for _ in range(10):
             item = random.random()
             async with d.edit("items", default=[]) as items:
                 items.append(item)
                 await asyncio.sleep(0.1)
             stored.add(item)
+            assert await listener.catch_up() and item in heard[node]
 
     def check(dicts: list[Any]) -> None:
         assert stored and stored <= set(dicts[0]["items"])

@@ -415,12 +415,12 @@ def test_another_node_in_the_directory(tmp_path: Path) -> None:
 
 def test_a_directory_that_is_not_shared(tmp_path: Path) -> None:
     """No other process can attach to a node that is not shared, and the error says what to do."""
-    with open_shared(tmp_path / "d", share=False) as d:
+    with worker(tmp_path / "d", share=False) as host:
         with pytest.raises(ReplidictError, match="give share=True there, too"):
             open_shared(tmp_path / "d", timeout=0.3)
         with pytest.raises(StorageError, match="in use"):
             open_shared(tmp_path / "d", share=False)
-        d["a"] = 1
+        assert host.do(methodcaller("set", "a", 1))
 
 
 def test_administration_of_an_attached_process(tmp_path: Path) -> None:
