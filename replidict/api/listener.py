@@ -218,6 +218,9 @@ class Listener(BaseListener):
             True once those calls have ended, even if they raised an error. False after the timeout, and at once if the
             listener or the dict is closed, in the callback itself, or in a forked child.
 
+        Raises:
+            ValueError: `timeout` is not a valid number of seconds.
+
         Example:
             >>> d["flags/dark"] = True
             >>> events = []
