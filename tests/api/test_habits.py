@@ -6,6 +6,7 @@ import asyncio
 import shelve
 import subprocess
 import sys
+import threading
 import warnings
 from dataclasses import make_dataclass
 from pathlib import Path
@@ -87,6 +88,19 @@ def test_a_directory_is_opened_again(tmp_path):
         program = f"import replidict; replidict.ReplicatedDict({str(tmp_path)!r})"
         failed = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert "reloader" in failed.stderr and "share=True" in failed.stderr
+
+
+@pytest.mark.slow
+def test_sharing_waits_for_a_dict_that_is_about_to_be_closed(tmp_path, monkeypatch):
+    """`share=True` succeeds if another thread closes the unshared dict a moment later."""
+    monkeypatch.setattr("replidict.node.sharing.attached_runner.CLOSE_WITHIN", 60)
+    with ReplicatedDict(tmp_path, options=QUICK) as unshared:
+        unshared["a"] = 1
+        closer = threading.Timer(0.2, unshared.close)
+        closer.start()
+        with ReplicatedDict(tmp_path, share=True, timeout=60) as shared:
+            assert shared["a"] == 1
+        closer.join()
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="no folder can have this name")
