@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 import threading
 from collections import Counter
 from contextlib import AsyncExitStack
@@ -151,7 +153,7 @@ def test_another_kind_of_write_is_not_overwritten(d, key, write):
         items.append(1)
         write(d, key)
     assert conflict.value.keys == (key,) and d[key] == [0]
-    assert "If the block itself wrote the key, that write was made" in str(conflict.value)
+    assert "that write was made: take that statement out of the block" in str(conflict.value)
 
 
 def replace(t, key):
@@ -208,6 +210,32 @@ async def test_a_blocking_edit_does_not_freeze_its_event_loop(d, is_awaited):
     await holder
     add("list")
     assert d.snapshot() == {"other": [1], "list": [1]}
+
+
+GREENLETS = """
+from gevent import joinall, monkey, spawn
+monkey.patch_all()
+import asyncio, sys
+from replidict import ReplicatedDict
+
+def add():
+    with d.edit("list", []) as items:
+        items.append(1)
+
+async def main():
+    await asyncio.to_thread(joinall, [spawn(add), spawn(add)])
+
+with ReplicatedDict(sys.argv[1], timeout=60) as d:
+    asyncio.run(main())
+    print(d["list"])
+"""
+
+
+@pytest.mark.slow
+def test_greenlets_take_turns_beside_an_event_loop(tmp_path):
+    """With gevent, all greenlets see the event loop that one of them runs. Their edits still wait for each other."""
+    pytest.importorskip("gevent")
+    assert subprocess.check_output([sys.executable, "-c", GREENLETS, tmp_path], text=True) == "[1, 1]\n"
 
 
 @in_a_loop
