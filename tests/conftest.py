@@ -20,6 +20,7 @@ from tests.support.packages import how_to_install
 
 try:
     from hypothesis import HealthCheck, settings
+    from hypothesis.internal.conjecture import providers
 
     from replidict import ReplicatedDict
     from replidict.storage import write_ahead_log
@@ -37,6 +38,9 @@ pytest_plugins = ["tests.support.tiers"]
 settings.register_profile("random", deadline=None, derandomize=False, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("seeded", settings.get_profile("random"), derandomize=True, database=None)
 settings.load_profile("seeded")
+# Hypothesis would parse every imported module for constants to try. That takes 15 s in a fresh clone, and makes the
+# examples depend on which tests were collected. It has no setting for this.
+providers.is_local_module_file = lambda path: False
 
 STDERR = pytest.StashKey[int]()
 

@@ -50,6 +50,7 @@ def test_other_secrets_are_unchanged(secret):
     assert as_typed(secret) == secret
 
 
+@pytest.mark.slow
 def test_differently_saved_files_fit_together(tmp_path):
     """A node, the command and a client can use the same secret from files with different encodings. The client's secret
     is not reported as an old one."""

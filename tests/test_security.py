@@ -67,6 +67,7 @@ def test_weak_secrets_are_refused(secret: object) -> None:
     assert "1234567" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_str_and_bytes_secrets_are_the_same() -> None:
     """The same secret as str and as bytes gives the same key. Another secret or another cluster gives another key."""
     # `stretch` derives the key from the secret and a cluster ID. The node's address doesn't matter.
@@ -78,6 +79,7 @@ def test_str_and_bytes_secrets_are_the_same() -> None:
     assert security_for("127.0.0.1:7000", None, None, False).stretch("c") == b""
 
 
+@pytest.mark.slow
 def test_keys_are_kept_for_few_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
     """The keys that are derived from a secret are cached only for the first `KEYS_MAX` cluster IDs, so that strangers
     can't fill the memory by naming new ones."""

@@ -219,6 +219,7 @@ async def test_opened_and_closed_without_holding_up_the_loop(tmp_path: Path) -> 
             pass
 
 
+@pytest.mark.slow
 @in_a_loop
 async def test_answers_of_a_step_come_together(replidict_dict: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """When an embedded node answers 200 writes in one step, it wakes the event loop only once, and no thread is started
@@ -249,6 +250,7 @@ async def test_answers_of_a_step_come_together(replidict_dict: Dict, monkeypatch
     assert woken == [200]
 
 
+@pytest.mark.slow
 @in_a_loop
 async def test_a_large_value_for_many_callers(d: Dict) -> None:
     """Nodes keep the results of each batch for a while. So 40 concurrent `setdefault` calls that all return a large
@@ -266,6 +268,7 @@ async def test_a_large_value_for_many_callers(d: Dict) -> None:
     assert proposals._sequence - before >= (40 if copy_of(d).copies("large") else 2)
 
 
+@pytest.mark.slow
 def test_any_number_of_loops(a: Async) -> None:
     """Event loops in several threads can use one dict at the same time, and the dict forgets loops that have ended."""
 
@@ -323,6 +326,7 @@ def test_a_loop_that_is_closed_with_calls_under_way(d: Dict, a: Async) -> None:
     assert d.status().watchers == 0
 
 
+@pytest.mark.slow
 def test_there_is_no_leader(tmp_path: Path) -> None:
     """Without a leader, coroutines raise the same errors as blocking calls when their timeout expires. A cancelled
     write is still applied if a leader appears before its timeout, and otherwise never."""
@@ -431,6 +435,7 @@ async def test_locks(a: Async) -> None:
     await permits.release()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @in_a_loop
 async def test_watching(tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -492,6 +497,7 @@ async def test_a_busy_watcher_lets_other_tasks_run(a: Async) -> None:
         assert turns > 1
 
 
+@pytest.mark.slow
 @in_a_loop
 async def test_transactions(a: Async) -> None:
     """A transaction that conflicts with another write runs again, or raises `TransactionConflict`. Its writes are
@@ -533,6 +539,7 @@ async def test_transactions(a: Async) -> None:
     assert await a.transact(in_a_group) is None and await a.get("b") == 11
 
 
+@pytest.mark.slow
 @in_a_loop
 async def test_one_leads(tmp_path: Path) -> None:
     """Only one candidate of `run_as_leader` runs its coroutine. The coroutine runs again after an error, and is

@@ -263,6 +263,7 @@ def test_a_candidate_is_cancelled_wherever_it_waits(d: Dict, how: How) -> None:
     cancel_everywhere(how, candidate, 3, lambda: nothing_is_left(d))
 
 
+@pytest.mark.slow
 @EACH_HOW
 def test_opening_is_cancelled_wherever_it_waits(tmp_path: Path, how: How) -> None:
     """If opening or closing a dict is cancelled, the dict is closed before `CancelledError` is raised."""

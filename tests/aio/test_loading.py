@@ -68,6 +68,7 @@ async def test_the_first_call_does_not_block(tmp_path, monkeypatch, call, copy):
         await CALLS[call](d.aio)
 
 
+@pytest.mark.slow
 @in_a_loop
 async def test_following_a_stream_does_not_wait_for_a_leader(tmp_path, monkeypatch):
     """After a restart without a leader, a member's copy is not ready. Opening or closing a stream's reader doesn't

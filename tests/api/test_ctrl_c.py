@@ -30,6 +30,7 @@ def dict_that_can_lose_its_majority(root, kind="own"):
             yield d, other.close
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "attached", "connected-none"])
 def test_it_holds_locks_and_has_writes_pending(tmp_path, kind):
     """Ctrl-C ends a program that holds locks and leases and has lost its majority. The future of a pending write then
@@ -48,6 +49,7 @@ def test_it_holds_locks_and_has_writes_pending(tmp_path, kind):
     assert isinstance(pending.exception(), NotCommitted | OutcomeUnknown)
 
 
+@pytest.mark.slow
 def test_a_leaders_work_is_writing(tmp_path):
     """After Ctrl-C, stopping `run_as_leader` doesn't hang on a function whose write waits for a lost majority."""
     is_writing = threading.Event()
@@ -123,6 +125,7 @@ def test_a_coroutine(tmp_path):
         asyncio.run(main(d.aio, lose_majority))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_writing", [False, True])
 def test_a_worker(tmp_path, caplog, is_writing):
     """Without a majority, Ctrl-C ends `Queue.work` and a message is logged. The handler is either waiting for a write,

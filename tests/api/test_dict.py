@@ -354,6 +354,7 @@ def test_delete_many_removes_keys_that_look_like_pairs(d: Dict) -> None:
         assert delete([("a", 1)]) == 1 and d == {"a": 1}
 
 
+@pytest.mark.slow
 def test_delete_many_counts_what_it_removes(d: Dict) -> None:
     """If several calls remove the same keys while another thread stores them, each removal is counted once."""
     removed: list[int] = []
@@ -450,6 +451,7 @@ def test_repr_shows_the_content(d: Dict) -> None:
     assert repr(d.items()) == "Items([('a', 1), ('b', [1, 2])])"
 
 
+@pytest.mark.slow
 @pytest.mark.needs_copy("repr never asks the node")
 def test_repr_is_short(d: Dict) -> None:
     """`repr` stays short, however many and large the values are, and works with ints of any size."""
@@ -502,6 +504,7 @@ def twins(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Dict, dict
         yield d, model
 
 
+@pytest.mark.slow
 @given(st.sets(st.tuples(st.integers(0, 3), st.integers(0, 3)) | st.sampled_from([0, True, 2.0, 3]), max_size=6))
 def test_views_are_sets(twins: tuple[Dict, dict[int, int]], other: set[Any]) -> None:
     """`keys()` has all operations of a set, and so has `items()` if the values are hashable, as with `dict`."""

@@ -295,6 +295,7 @@ def test_a_block_may_reuse_its_variable(d, place, recwarn):
         assert LostChangeWarning not in [each.category for each in recwarn], block
 
 
+@pytest.mark.slow
 def test_the_wait_for_a_turn_ends(d):
     """If another thread is editing the key for too long, `edit` raises a `LockTimeout` that says how to wait longer.
     The other thread's change is stored."""

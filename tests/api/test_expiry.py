@@ -82,6 +82,7 @@ def ticks(d: Dict) -> list[int]:
     return [tick.milliseconds for entry in entries if isinstance(tick := cmd.decode(entry.command), cmd.Tick)]
 
 
+@pytest.mark.slow
 def test_a_key_goes_when_its_time_is_over(nodes: list[Dict]) -> None:
     """Whichever method sets a ttl, on whichever node, the key exists until then, and on no node afterwards."""
     first_node, second_node, third_node = nodes
@@ -154,6 +155,7 @@ def test_a_versioned_value_has_its_ttl(d: Dict) -> None:
     assert permanent is not None and permanent.ttl is None and repr(permanent).endswith(f"revision={revision + 1})")
 
 
+@pytest.mark.slow
 @pytest.mark.needs_copy("it is about reads from memory", part_will_do=True)
 def test_value_and_ttl_are_of_one_moment(d: Dict) -> None:
     """While a key is replaced again and again, `versioned` returns each value with the ttl that belongs to it."""
@@ -204,6 +206,7 @@ def test_what_is_no_ttl(d: Dict, ttl: Any) -> None:
     assert d == {"k": 1}
 
 
+@pytest.mark.slow
 def test_what_is_over_is_hidden_before_it_is_removed(tmp_path: Path) -> None:
     """A leader that is cut off from its followers can't remove an expired key, but hides it from its own readers and
     from attached processes. The followers still show the key. Once they are reconnected, it is removed everywhere."""
@@ -394,6 +397,7 @@ def test_a_reboot_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 # -- leases ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_lease_costs_the_same_beside_many(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
     """Granting a lease or taking a lock does not look at unrelated leases. The test records every lease whose deadline,
     `until`, is read."""
@@ -488,6 +492,7 @@ def test_leaving_a_lease_takes_its_keys_along(nodes: list[Dict]) -> None:
     lease.revoke()  # revoking it again does nothing
 
 
+@pytest.mark.slow
 def test_closing_the_dict_gives_leases_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """`close` ends the leases of this process at once, whatever their ttl is. Their holders see them as lost."""
     # `close` waits only briefly for the leases to end, and not at all during an election.

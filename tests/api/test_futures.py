@@ -24,6 +24,7 @@ def alone(any_dict: Dict) -> Dict:
     return any_dict
 
 
+@pytest.mark.slow
 def test_writes_of_one_thread_keep_their_order(alone: Dict) -> None:
     """Writes get revisions in the order in which one thread submits them, and are readable once their futures are
     resolved. They can't be cancelled, because they may already have been sent."""
@@ -36,6 +37,7 @@ def test_writes_of_one_thread_keep_their_order(alone: Dict) -> None:
     assert alone["after"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [False, True])
 def test_closing_waits_for_what_was_submitted(tmp_path: Path, share: bool) -> None:
     """`close` waits for submitted writes, even if the program never looks at their futures."""

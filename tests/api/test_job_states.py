@@ -91,6 +91,7 @@ def test_jobs_are_listed_by_state_and_in_pages(d):
     assert not d.queue("mistyped/").cancel(1) and list(d.queues()) == ["q/"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits", [False, True])
 def test_a_slow_worker_loses_its_job(d, waits):
     """A worker loses a job that it holds beyond `time_limit`, although its process is alive. That applies whether or

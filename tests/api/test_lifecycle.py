@@ -674,6 +674,7 @@ def assert_times_out(error: type[Exception], seconds: float, call: Callable[[], 
     pytest.fail(f"the call took {duration:.2f} s, although its timeout is {seconds} s")
 
 
+@pytest.mark.slow
 def test_without_quorum_nothing_was_sent(tmp_path: Path) -> None:
     """Without a majority, writes raise `NotCommitted` and linearizable reads raise `ReadTimeout`, each within its
     timeout (guarantee: Exactly once)."""
@@ -687,6 +688,7 @@ def test_without_quorum_nothing_was_sent(tmp_path: Path) -> None:
         assert lone.status().leader is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_timeout_of_its_own(tmp_path: Path, kind: str) -> None:
     """The `timeout=` of a call overrides that of the dict. With 0, the call does not wait."""

@@ -79,6 +79,7 @@ def test_the_event_of_a_loss_can_not_be_sent_elsewhere(d: Dict) -> None:
         pickle.dumps(held.lost)
 
 
+@pytest.mark.slow
 def test_two_releases_of_one_grant(d: Dict) -> None:
     """Releasing the same grant of a lock twice is harmless, whether the second release comes afterwards or interrupts
     the first at any line, as a signal handler can."""
@@ -99,6 +100,7 @@ def test_two_releases_of_one_grant(d: Dict) -> None:
     assert point > 10
 
 
+@pytest.mark.slow
 def test_first_come_first_served(nodes: list[Dict]) -> None:
     """Waiters get the lock in the order in which they asked, whichever node they use. Each time, one command hands it
     over."""
@@ -156,6 +158,7 @@ def test_with_never_enters_without_the_lock(tmp_path: Path) -> None:
     assert issubclass(LockTimeout, TimeoutError)
 
 
+@pytest.mark.slow
 def test_without_a_majority_nobody_gets_or_gives_back_a_lock(caplog: pytest.LogCaptureFixture) -> None:
     """A node without a leader doesn't know who holds a lock now, so `LockTimeout` names nobody. If a release has not
     been applied when `release` returns, that is logged, and it is applied once there is a majority."""
@@ -329,6 +332,7 @@ def test_a_lost_lock_can_be_acquired_again(d: Dict) -> None:
         pass
 
 
+@pytest.mark.slow
 def test_a_lost_lock_is_reported_without_the_cluster() -> None:
     """If a lock's holder is cut off from all other nodes, it learns that the lock is lost: `lost` is set, callbacks
     run, and `check` and `release` raise."""
@@ -344,6 +348,7 @@ def test_a_lost_lock_is_reported_without_the_cluster() -> None:
             held.check()
 
 
+@pytest.mark.slow
 def test_a_lost_lock_is_reported_while_the_node_stands_still(d: Dict) -> None:
     """The holder learns that its lock is lost even while the node's thread is blocked by a slow disk."""
     called = threading.Event()
@@ -526,6 +531,7 @@ def test_a_closed_dict_has_no_locks(tmp_path: Path, caplog: pytest.LogCaptureFix
             call()
 
 
+@pytest.mark.slow
 def test_tokens_grow_across_restore(tmp_path: Path) -> None:
     """A restored cluster grants larger tokens than the original one did, even after the backup. Locks in the backup are
     held until their leases end, and keys keep their remaining ttl."""

@@ -68,6 +68,7 @@ def fresh(cluster: Dicts, codec: Json) -> Iterator[None]:
     assert not nodes, f"the codec ran in {nodes}"
 
 
+@pytest.mark.slow
 def test_comparing(cluster: Dicts) -> None:
     """With a custom codec, `compare_and_set` compares decoded values, not their bytes, so 1.0 matches 1."""
     d = cluster[0]

@@ -330,6 +330,7 @@ def test_a_job_that_nobody_refers_to_is_given_back(jobs: Queue[Any]) -> None:
     assert jobs.get(timeout=60).attempts == 2
 
 
+@pytest.mark.slow
 def test_without_a_majority_get_raises_not_committed() -> None:
     """Without a majority, `get` raises `NotCommitted`: `queue.Empty` would mean that there is nothing to do."""
     with Cluster(3) as nodes:
@@ -361,6 +362,7 @@ def test_wrong_arguments_are_named(whole: Dict, wrong: Any) -> None:
 # -- streams -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_followers_on_all_nodes_see_each_entry_once(tmp_path: Path) -> None:
     """Concurrent appends to a stream leave no gap in the numbers. A reader on any node can begin after any entry, and
     gets all later entries once, in order."""

@@ -174,6 +174,7 @@ def test_bad_arguments(d):
     assert not d and not copy_of(d).leases.held
 
 
+@pytest.mark.slow
 def test_an_outage(tmp_path, caplog):
     """Without a majority, `update` and `register` both raise `OutcomeUnknown`. When the majority is back, the updated
     value is stored, but the key whose `register` call failed is not."""

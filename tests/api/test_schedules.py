@@ -320,6 +320,7 @@ def test_an_outage_puts_one_job_for_the_latest_time(clock):
             wait_for_jobs(nodes[0], 3)
 
 
+@pytest.mark.slow
 def test_a_rollback_on_a_stale_copy_begins_with_its_next_time(clock):
     """A node that was cut off while a schedule's interval changed reopens the schedule with the old interval. Although
     its stale copy still shows that interval, it starts with the next due time, and puts no job for missed ones."""

@@ -587,6 +587,7 @@ def test_a_transaction_that_counts_has_a_turn(d: Dict) -> None:
     assert d["keys"] >= 2
 
 
+@pytest.mark.slow
 def test_a_process_requests_a_lock_once(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """Three transactions of one process that wait for the same key's lock share one request for it, even if they wait
     for longer than the lock's ttl."""
@@ -611,6 +612,7 @@ def test_a_process_requests_a_lock_once(d: Dict, monkeypatch: pytest.MonkeyPatch
     assert d["a"] == 3
 
 
+@pytest.mark.slow
 def test_a_turn_that_does_not_end_holds_up_nobody(d: Dict) -> None:
     """A transaction that keeps losing conflicts takes a lock on its keys. If such a transaction hangs, or the lock is
     never released, another `transact` still commits within its timeout."""

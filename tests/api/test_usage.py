@@ -36,6 +36,7 @@ def test_keys_are_grouped_by_their_next_slash(any_dict):
         d.usage(None)
 
 
+@pytest.mark.slow
 def test_many_groups_arrive_whole_and_in_order(tmp_path):
     """A client without a local copy gets all 5,000 groups of `usage` from the node, sorted by size and then by prefix,
     although they are sent in several pieces."""

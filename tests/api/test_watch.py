@@ -117,6 +117,7 @@ def test_there_are_no_patterns(d: Dict) -> None:
     assert d.scan("job/*") == [("job/*", 2)]
 
 
+@pytest.mark.slow
 def test_what_was_acknowledged_can_be_read_at_once(d: Dict) -> None:
     """When a write returns, its change can already be read on this node. The `revision` of a watch advances even if
     there is no change for it."""

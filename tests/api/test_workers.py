@@ -157,6 +157,7 @@ def test_a_job_that_does_not_fit_is_passed_to_a_worker_that_it_fits(d, start):
     assert [(job.value, job.attempts) for job in seen] == [(Mail("ann"), 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("limits", "most"), [({}, 1.3), ({"max_attempts": 3}, 1.3), ({"time_limit": 600}, 2.3)])
 def test_finishing_and_taking_share_a_log_entry(d, start, limits, most):
     """A worker finishes a job and takes the next in one log entry, so it needs at most `most` entries per job. A time
@@ -175,6 +176,7 @@ def store_result(d, job):
         job.done(t)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("finish", [store_result, lambda d, job: job.done()])
 def test_they_also_share_an_entry_if_the_handler_finishes_its_job(d, finish):
     """If the handler finishes its job itself, that write and the request for the next job still share a log entry: 100
@@ -891,6 +893,7 @@ def test_a_worker_for_a_stream_ends(d, start):
     assert isinstance(worker.error, ReplidictError) and "stream" in str(worker.error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copy", [True, False])
 def test_a_worker_runs_until_its_token_is_revoked(tmp_path, start, copy):
     """A worker of a connected process runs jobs with an access token. When the token is revoked, it stops with

@@ -32,6 +32,7 @@ READS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
 def test_other_writes_do_not_make_a_transaction_check_its_reads_again(replidict_dict, read):
     """Even with an unrelated write between any two reads of a transaction, the number of lookups grows only linearly
@@ -50,6 +51,7 @@ def test_other_writes_do_not_make_a_transaction_check_its_reads_again(replidict_
     assert find.call_count + has_summary.call_count < 8 * COUNT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", [lambda t, key: t.get(key), lambda t, key: t.scan(key)], ids=["absent keys", "scans"])
 def test_nor_do_they_for_the_copied_keys_of_a_partial_copy(tmp_path, read):
     """On a partial copy, unrelated writes don't make a transaction check all its earlier reads again: the number of
@@ -120,6 +122,7 @@ def test_all_reads_are_from_one_state(tmp_path, history):
             assert fitting and (d.get("run") != run or fitting[-1] is states[-1])
 
 
+@pytest.mark.slow
 def test_an_outdated_run_on_a_partial_copy_does_not_replace_the_read_barrier(tmp_path):
     """After a conflict, a client without a local copy runs `transact` again only once a majority has confirmed that its
     node is current. If the majority is lost, it raises `ReadTimeout`."""

@@ -33,6 +33,7 @@ async def until_locked(d):
         await asyncio.sleep(0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", [lambda t: t.get("p/a"), lambda t: t.scan("p/")], ids=["key", "prefix"])
 def test_the_locks_of_a_body_that_hangs_end_at_its_deadline(read):
     """If a transaction holds the lock on its keys and its body hangs, the lock is released at the transaction's

@@ -25,6 +25,7 @@ def stopped(tmp_path):
     return tmp_path / "d"
 
 
+@pytest.mark.slow
 def test_commands_reach_a_shared_node_without_an_address(tmp_path, caplog):
     """Commands reach a shared node that has no address through its `replidict://` URL. They ignore the URL's adapter
     settings, and cause no warning about the node's options."""
@@ -42,6 +43,7 @@ def test_commands_reach_a_shared_node_without_an_address(tmp_path, caplog):
     assert "runs with" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_stopped_node_runs_only_for_the_command(stopped, monkeypatch):
     """A command can write to a dict that nobody has open. The dict keeps its feature level, so that a rollback stays
     possible."""
@@ -102,6 +104,7 @@ def test_a_program_waits_for_a_provisional_node_that_cannot_answer_yet(stopped, 
     assert len(asked) == 3
 
 
+@pytest.mark.slow
 def test_a_stopped_node_keeps_the_limits_of_its_program(tmp_path, monkeypatch):
     """When a command runs the node of a stopped dict, it uses the limits last set by the dict's program, even after a
     reboot. A URL overrides them, but only for its own command."""
@@ -118,6 +121,7 @@ def test_a_stopped_node_keeps_the_limits_of_its_program(tmp_path, monkeypatch):
     assert not list(path.glob("snapshots/*")) + list(path.glob("history/*"))
 
 
+@pytest.mark.slow
 def test_the_size_limit_of_an_earlier_release_is_kept(tmp_path):
     """A command respects a stopped dict's size limit even if that is recorded only in the database, as earlier releases
     did."""
@@ -187,6 +191,7 @@ def test_a_node_that_cannot_be_reached_is_explained(stopped, monkeypatch):
     assert done.exit_code == 7 and "sudo -u" in done.stderr
 
 
+@pytest.mark.slow
 def test_revert_notices_that_the_directory_has_another_dict(stopped, tmp_path):
     """`revert` refuses to write one dict's history into another dict, although all dicts without an address have the
     same cluster id. Its messages name the target."""
@@ -198,6 +203,7 @@ def test_revert_notices_that_the_directory_has_another_dict(stopped, tmp_path):
     assert f"through {tmp_path / 'shop'}\n" in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("url", ["replidict:d", "replidict:./d?prefix=shop/"])
 def test_a_url_may_have_a_relative_directory(stopped, monkeypatch, url):
     """`--node` accepts a `replidict:` URL with a relative path, as the adapters do."""
@@ -230,6 +236,7 @@ def test_a_command_never_runs_without_the_credentials_in_its_url(tmp_path, rest)
     assert done.exit_code == 2 and "URL" in done.stderr.splitlines()[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("archive", ["gcs://bucket/dict?token=anon", "s3://bucket/token=x/"])
 def test_a_command_takes_a_url_whose_archive_has_a_token(stopped, archive):
     """A command accepts a URL whose `archive=` value has a token that belongs to the archive."""

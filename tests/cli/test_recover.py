@@ -64,6 +64,7 @@ def addresses() -> list[str]:
 # -- the recovered cluster --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_no_revision_is_given_again(tmp_path: Path) -> None:
     """The revisions of a recovered dict continue far above the old ones, because the lost disks may have had later
     ones. They jump only once, and a node that joins has the same revisions. A watcher that continues after a revision

@@ -286,6 +286,7 @@ def test_an_ambiguous_csv_file_is_refused(data, why):
         read(data)
 
 
+@pytest.mark.slow
 def test_a_csv_file_is_not_held_in_memory():
     """Reading a CSV file takes less than a quarter of its size in memory, so it may have any number of rows."""
     data = ("sku,text\n" + f"k,{'x' * 1000}\n" * 4000).encode()

@@ -239,6 +239,7 @@ def test_running_commands_end_with_their_token(both, tmp_path):
             lock.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", ["keys", "keys --values", "export"])
 def test_an_unreadable_prefix_does_not_just_look_empty(both, line):
     """Listing a prefix that the token may not read prints a warning. A prefix that is just empty, or partly readable,

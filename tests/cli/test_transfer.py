@@ -57,6 +57,7 @@ def test_from_one_cluster_to_another(node: Dict, tmp_path: Path) -> None:
         assert list(other)[5:] == ["x/a/2", "x/a/1"]
 
 
+@pytest.mark.slow
 def test_an_export_is_of_one_moment(node: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """An export contains the state at one moment. Keys that change while it is being sent don't affect it."""
     monkeypatch.setattr(request_handler, "CHUNK_BYTES", 1)
@@ -147,6 +148,7 @@ def test_hints_at_what_was_probably_meant(node: Dict, tmp_path: Path) -> None:
 # -- all or nothing ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_file_with_one_wrong_line_changes_nothing(node: Dict) -> None:
     """The whole file is checked before the first write, also against the node's limits."""
     node["a"] = "kept"
@@ -230,6 +232,7 @@ def test_keys_with_their_values(node: Dict) -> None:
     }
 
 
+@pytest.mark.slow
 def test_a_pager_that_pauses_misses_no_key(node: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the node disconnects `keys` because nobody reads its output, the command reconnects, and lists the remaining
     keys."""

@@ -51,6 +51,7 @@ def test_one_command_undoes_a_wrong_clear(tmp_path):
         assert dict(d.sub("users/")) == users and d["orders/1"] == "later"
 
 
+@pytest.mark.slow
 def test_a_dict_without_a_network(tmp_path):
     """`revert`, `history` and `restore --at` work on the directory of a closed dict without a network. Wrong arguments
     get an error that says why."""

@@ -117,6 +117,7 @@ def test_clients_lists_the_programs_of_all_members(tmp_path, monkeypatch):
         wait_until(lambda: len(listed()["clients"]) == 1, "the reader has gone")
 
 
+@pytest.mark.slow
 def test_clients_lists_attached_programs(tmp_path, monkeypatch):
     """`clients` lists a program that shares the node by its host, process id and script, without its arguments."""
     monkeypatch.setattr(sys.modules["__main__"], "__spec__", None)

@@ -169,6 +169,7 @@ def first_changes(node: Dict, count: int, after: int = 0) -> list[Seen]:
         return list(islice((change for change in changes if change.events), count))
 
 
+@pytest.mark.slow
 def test_a_node_that_is_cut_off_is_avoided(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A watch leaves a node that answers but gets no changes, and a command that is given several nodes skips it."""
     monkeypatch.setattr("replidict.client.rpc.CHECK_EVERY", 0.0)
@@ -261,6 +262,7 @@ def test_a_change_larger_than_a_part_stays_whole(nodes: list[Dict], monkeypatch:
     assert len(second.events) == 100
 
 
+@pytest.mark.slow
 def test_progress_is_reported(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that watches keys without changes still learns the current revision. So it doesn't have to ask for old
     changes when it continues with another node."""

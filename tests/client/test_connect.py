@@ -70,6 +70,7 @@ def sent(monkeypatch):
     return bodies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["plain", "secret", "tls"])
 def test_a_process_uses_the_dict_and_leaves_no_trace(tmp_path, certificates, mode, sent):
     """A client of `connect` reads and writes the dict in each security mode, without becoming a member. The node never
@@ -92,6 +93,7 @@ def test_a_process_uses_the_dict_and_leaves_no_trace(tmp_path, certificates, mod
         assert sent and not any(private in body for body in sent)
 
 
+@pytest.mark.slow
 def test_wrong_credentials_get_nothing(tmp_path, certificates, sent):
     """`connect` with missing or wrong credentials raises `SecurityError`, and the node sends it no message."""
     with ExitStack() as stack:
@@ -137,6 +139,7 @@ def test_errors_name_each_address():
         connect(f"{first}, {second}", timeout=0.5)
 
 
+@pytest.mark.slow
 def test_failover_to_members_that_it_has_learned(tmp_path):
     """When its node is closed, a client fails over to a member whose address it has learned from the cluster. Its lock
     and its watch keep working, and it can write a backup to a local file."""
@@ -194,6 +197,7 @@ def test_closing_after_a_lost_connection_leaves_no_session(tmp_path, monkeypatch
         wait_until(lambda: not node_of(node).machine.sessions, "all sessions are closed")
 
 
+@pytest.mark.slow
 def test_a_process_reports_the_failure_tolerance(tmp_path):
     """A client's `status().failure_tolerance` is that of its node, and 0 when it has no node."""
     with cluster(tmp_path) as nodes, connect([nodes[0].status().address]) as d:
@@ -308,6 +312,7 @@ def test_a_killed_attached_process_leaves_no_session(tmp_path):
         wait_until(lambda: session not in sessions, "the node has closed the session")
 
 
+@pytest.mark.slow
 def test_a_renewal_overtakes_what_is_stuck(tmp_path, monkeypatch):
     """A client's lease is still renewed when no command on its main connection gets through."""
     # Make a renewal due, and overdue, almost at once. The client sends an overdue one by another route.
@@ -323,6 +328,7 @@ def test_a_renewal_overtakes_what_is_stuck(tmp_path, monkeypatch):
         wait_until(lambda: lease.counts_from > stuck_at, "the lease is renewed")
 
 
+@pytest.mark.slow
 def test_connect_needs_level_4(tmp_path, monkeypatch):
     """`connect` fails with an error that names both levels if the cluster's feature level is below 4."""
     # Make the node behave like release 0.3.0, which has level 3.
@@ -334,6 +340,7 @@ def test_connect_needs_level_4(tmp_path, monkeypatch):
             connect(address, timeout=3.0)
 
 
+@pytest.mark.slow
 def test_a_majority_is_not_needed_to_read(tmp_path):
     """A client can connect to a node that has lost its majority and read from it. Only a linearizable read times
     out."""

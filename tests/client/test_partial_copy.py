@@ -133,6 +133,7 @@ def test_each_read_through_the_node_is_one_request(connect, monkeypatch):
     assert len(asked) == 4
 
 
+@pytest.mark.slow
 def test_other_writes_send_nothing_but_progress(node, connect, monkeypatch):
     """While others write keys and take locks that don't concern a client, the node sends it only a few `Progress`
     messages per second, which advance its revision."""
@@ -501,6 +502,7 @@ def test_a_forked_child_copies_the_same_keys_and_drops_the_watches_quietly(tmp_p
             assert watch.next(60).events[0].value == (1, 2, ["a"], 0)
 
 
+@pytest.mark.slow
 @in_a_loop
 async def test_one_batch_does_not_return_an_uncopied_value_to_hundreds_of_callers(node, connect, monkeypatch):
     """Nodes store the results of each batch, and a client doesn't know how large an uncopied value is. So it puts at

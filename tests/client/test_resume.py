@@ -67,6 +67,7 @@ def disconnected(d):
         yield
 
 
+@pytest.mark.slow
 def test_only_changes_are_sent(node, d, values):
     """A client that reconnects is sent only the one value that has changed. It also learns of deleted keys and new
     ttls, and a leased key still ends with its lease."""
@@ -85,6 +86,7 @@ def test_only_changes_are_sent(node, d, values):
     assert d.get("shop/leased", linearizable=True) is None and len(values) == 1
 
 
+@pytest.mark.slow
 def test_a_restart_of_the_node_costs_nothing(node, open_node, d, values):
     """After its node restarts, a client downloads no values again, even if the node's last write was outside the
     client's prefixes."""
@@ -110,6 +112,7 @@ def test_all_keys_are_sent_if_the_history_is_too_short(node, d, values, monkeypa
     assert len(d) == len(values) == 3 and d.ttl("shop/c") > 3000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("meanwhile", [standing_still, disconnected])
 def test_a_running_program_gets_added_rights(node, d, values, meanwhile):
     """When a prefix is added to its token, a running client downloads only the new keys, and keeps its locks, jobs and
@@ -174,6 +177,7 @@ def test_a_program_on_an_old_secret_says_so(node, open_node, caplog):
             wait_until(lambda: d.status().old_secret and "is not first in its list" in caplog.text, "it has warned")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scanner", ["token", "secret"])
 def test_a_transaction_that_scans_gets_its_turn(node, d, connect, scanner):
     """A transaction that scans a prefix, and keeps losing conflicts, finally commits: another client's transactions
@@ -218,6 +222,7 @@ def test_renewals_do_not_wait_for_a_download(node, d, monkeypatch):
         assert not held.lost.is_set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [["shop/", "flags/"], ["flags/"]], ids=["widened", "narrowed"])
 @pytest.mark.parametrize("moves", [False, True])
 def test_a_new_program_is_not_refused_by_a_node_that_lags(node, monkeypatch, write, moves):

@@ -292,6 +292,7 @@ def test_every_request_is_handled(tmp_path: Path) -> None:
         assert set(runner_of(node)._request_handlers[0]._handlers) == requests - {msg.GetStatusRequest}
 
 
+@pytest.mark.slow
 def test_without_a_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without a quorum, writes and linearizable reads fail in time. The node still answers what it can by itself, even
     if more writes wait than it has threads."""
@@ -448,6 +449,7 @@ def test_a_connection_lost_between(node: Dict, client: Client) -> None:
         client.request(msg.GetStatusRequest)
 
 
+@pytest.mark.slow
 def test_a_connection_lost_in_the_middle(tmp_path: Path) -> None:
     """If the connection is lost before the answer, a write raises `OutcomeUnknown`, and a read
     `UnreachableError`."""

@@ -11,6 +11,8 @@ from tests.support.clusters import QUICK, cluster
 from tests.support.internals import copy_of
 from tests.support.wire import SECRET
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):

@@ -452,6 +452,7 @@ def _names_a_zone(value: Any) -> bool:
     return isinstance(value, list | tuple | set | frozenset) and any(map(_names_a_zone, value))
 
 
+@pytest.mark.slow
 @given(values)
 def test_what_names_a_zone_is_not_portable(value: Any) -> None:
     """A value that contains a `ZoneInfo` at any depth is never considered portable."""

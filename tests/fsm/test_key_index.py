@@ -75,6 +75,7 @@ class _Halfway(dict[Any, Any]):
         return super().__iter__()
 
 
+@pytest.mark.slow
 @given(_lists, _lists, _lists)
 def test_nothing_is_left_out(before: list[Any], meanwhile: list[Any], after: list[Any]) -> None:
     """The index has exactly the machine's keys, whichever operations are applied before, while and after it is filled.

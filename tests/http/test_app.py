@@ -139,6 +139,7 @@ def test_other_values_are_shown_as_json(d: Dict, client: TestClient) -> None:
 # -- keys -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_keys_are_any_text(d: Dict, client: TestClient) -> None:
     """A key is the part of the path after /kv/, percent-decoded once."""
     for key in ("a/b", "/", "//a//", "", ".", "..", "a/../b", "ä", "a b", "a+b", "%2F", "?", "#", "\n", "a\n", "\0"):
@@ -481,6 +482,7 @@ def test_probes(d: Dict, client: TestClient) -> None:
     assert client.get("/metrics").status_code == 200
 
 
+@pytest.mark.slow
 def test_without_a_quorum(tmp_path: Path) -> None:
     """Without a majority, requests that need one fail within their timeout, with 503 and Retry-After. Local reads and
     health checks still work."""

@@ -107,6 +107,7 @@ def test_the_files_need_no_token_and_what_they_show_does(d: Dict) -> None:
 # -- the stream -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_an_event_has_all_that_the_page_shows(tmp_path: Path) -> None:
     """One event contains all that the page shows: status, members, locks, recent elections and the size on disk."""
     with cluster(tmp_path) as nodes, serving(nodes[0]) as (port, _):
@@ -131,6 +132,7 @@ def test_an_event_has_all_that_the_page_shows(tmp_path: Path) -> None:
         held.release()
 
 
+@pytest.mark.slow
 def test_the_first_event_of_a_follower_has_all_about_the_members(tmp_path, monkeypatch):
     """On a follower, the first event of `/live` has complete details of all members. The stream waits for the leader's
     answer, even if that takes longer than the rest of the page."""
@@ -166,6 +168,7 @@ def test_an_open_page_counts_the_keys_rarely(d, monkeypatch):
     assert now[-1] == 1000
 
 
+@pytest.mark.slow
 def test_a_token_sees_only_its_prefixes_and_no_programs(tmp_path):
     """With an access token, the status page and the metrics show only the prefixes and quotas that the token may read,
     and no connected programs. Here the page is served by a client without a local copy."""
@@ -257,6 +260,7 @@ def test_mounted_in_another_application(d: Dict, monkeypatch: pytest.MonkeyPatch
     assert d["c"] == "new"
 
 
+@pytest.mark.slow
 def test_a_dict_without_a_copy_shows_its_locks_and_queues_and_an_outage(tmp_path: Path) -> None:
     """The status page of a client without a local copy shows locks and failed jobs, and shows that there is no leader
     once its node is closed."""

@@ -108,6 +108,7 @@ def test_a_body_that_trickles_in(hurried: None, port: int) -> None:
         assert client.problem() == "request-too-slow"
 
 
+@pytest.mark.slow
 def test_idle_connections_stay(monkeypatch: pytest.MonkeyPatch, port: int) -> None:
     """An idle connection is not treated as a slow one, even before its first request or after an early answer."""
     monkeypatch.setattr("replidict.http.connection.CHECK_SECONDS", 0.05)
@@ -190,6 +191,7 @@ def test_bodies_without_end(port: int) -> None:
                 client.send(b"x" * 1_000_000)
 
 
+@pytest.mark.slow
 def test_bodies_together(monkeypatch: pytest.MonkeyPatch, d: Dict) -> None:
     """If the bodies of several requests would take too much memory together, the latest are refused."""
     # There is now room for four of the largest bodies. Six clients each send all but the last byte of one.
@@ -349,6 +351,7 @@ def test_answers_do_not_wait_for_acknowledgements(d: Dict) -> None:
 # -- shutdown -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_requests_in_progress_are_finished(tmp_path: Path) -> None:
     """A server that is stopped accepts no more connections, and finishes the requests in progress."""
     addresses = free_addresses(2)
@@ -371,6 +374,7 @@ def _listens(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
+@pytest.mark.slow
 def test_requests_that_wait_for_a_majority(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """While many requests wait for a majority, probes and reads are answered. A request that outlasts the shutdown
     timeout gets `outcome-unknown` if it has begun to write, and `closed` otherwise."""

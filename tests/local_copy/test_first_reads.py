@@ -63,6 +63,7 @@ def count_fallback_warnings(caplog):
     return sum("wait_ready" in message for message in caplog.messages)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.usefixtures("long_leader_wait")
 def test_a_first_read_sees_what_the_node_has_missed(tmp_path, kind, caplog):
@@ -78,6 +79,7 @@ def test_a_first_read_sees_what_the_node_has_missed(tmp_path, kind, caplog):
     assert not count_fallback_warnings(caplog)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_leader_wait")
 def test_aio_open_waits_for_the_first_read(tmp_path):
     """`aio.open` returns only when the copy is readable. Otherwise the first plain read would block the event loop."""
@@ -92,6 +94,7 @@ def test_aio_open_waits_for_the_first_read(tmp_path):
         assert asyncio.run(read()) == (True, ["ann"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "attached", "attached-none"])
 def test_without_a_leader_the_wait_ends(tmp_path, stopped, kind, caplog, monkeypatch):
     """If no leader appears within six election timeouts, the first read uses the local copy, however long its own
@@ -201,6 +204,7 @@ def test_a_transaction_waits_for_its_own_timeout(tmp_path, stopped):
         d.transact(lambda t: t.increment("a"), timeout=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "connected-none"])
 def test_a_linearizable_snapshot_needs_a_majority(tmp_path, kind):
     """Without a majority, a plain `snapshot` returns the local data, but a linearizable one raises `ReadTimeout`."""
@@ -212,6 +216,7 @@ def test_a_linearizable_snapshot_needs_a_majority(tmp_path, kind):
             asyncio.run(d.aio.snapshot(linearizable=True, timeout=0.01))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_leader_wait")
 def test_a_node_that_is_getting_its_first_data_raises(tmp_path, monkeypatch):
     """A new node that has a leader, but none of the cluster's data yet, raises `ReadTimeout` instead of answering from
@@ -255,6 +260,7 @@ def test_a_paused_node_can_be_read():
         assert nodes[0]["a"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "attached"])
 def test_a_majority_of_founders_does_not_fall_back(tmp_path, kind, caplog, monkeypatch):
     """When two of three initial members start, they wait for the third before they elect a leader. The first read waits

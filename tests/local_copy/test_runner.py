@@ -42,6 +42,7 @@ def test_a_closed_dict_has_a_status(tmp_path, kind, used):
             d.get("key")
 
 
+@pytest.mark.slow
 @SHARED
 def test_the_status_of_an_unused_dict_does_not_need_its_node(tmp_path):
     """If the node process hangs before its first report, the status names the node, and shows no leader."""

@@ -208,6 +208,7 @@ def test_coroutines_are_refused_and_adapters_are_not(tmp_path):
         assert d["users"] == ["ann"] and "apscheduler/job" not in d
 
 
+@pytest.mark.slow
 def test_a_snapshot_counts_as_a_read_if_the_program_gets_it(tmp_path, caplog):
     """A watch or listener with `snapshot=True` counts as a read of the stale copy, so a write over a missed value
     is logged, or refused if the key was named. A listener without a snapshot does not count.
@@ -223,6 +224,7 @@ def test_a_snapshot_counts_as_a_read_if_the_program_gets_it(tmp_path, caplog):
     assert "'watched/1'" in caplog.text and "'not heard'" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_program_does_not_conflict_with_its_own_write(tmp_path, monkeypatch):
     """A program reads a key from an unconfirmed copy and increments it. A further write to that key is not refused,
     even if the copy is still unconfirmed: the only change was the program's own.

@@ -90,6 +90,7 @@ def test_without_an_archive_there_is_no_lag(d):
     assert d.status().archive_lag is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [False, True])
 def test_closing_uploads_the_last_writes(tmp_path, monkeypatch, share):
     """`archive_lag` shows writes that are not uploaded yet, and closing the dict uploads them. A relative archive path
@@ -346,6 +347,7 @@ def test_nodes_with_discover_wait_for_the_restored_one(tmp_path, lost):
     assert Archive(lost).at(None)["n"] == 3
 
 
+@pytest.mark.slow
 def test_nodes_with_discover_create_a_cluster_over_an_empty_archive(tmp_path, archive):
     """A node with `discover=` creates a cluster if its archive is empty, and uploads to that archive."""
     [address] = free_addresses(1)
@@ -365,6 +367,7 @@ def test_a_founder_looks_again_if_the_archive_does_not_answer(archive, weather, 
         wait_until(lambda: guard.waiting_for() is None, "the archive is known to be empty")
 
 
+@pytest.mark.slow
 def test_founders_with_peers_leave_the_archive_of_another_cluster_alone(tmp_path, lost, caplog):
     """If a new cluster that is created with `peers=` finds another cluster's data in its archive, it uploads nothing.
     It logs the advice to restore, and reports an `archive_lag`."""

@@ -215,6 +215,7 @@ def test_a_check_lets_others_run(d: Dict, tmp_path: Path, monkeypatch: pytest.Mo
     assert pauses.count(snapshot.PAUSE) >= 3000 // snapshot.CHECK_ROWS
 
 
+@pytest.mark.slow
 def test_a_follower_has_what_it_acknowledged(tmp_path: Path) -> None:
     """A follower's backup includes the writes that were made through this follower."""
     with cluster(tmp_path) as nodes:
@@ -413,6 +414,7 @@ def write_until_snapshot(d: Dict, path: Path) -> None:
     wait_until(taken, "a snapshot is taken")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("often")
 @pytest.mark.parametrize("network", [False, True], ids=["alone", "network"])
 def test_snapshots_are_taken_by_themselves(tmp_path: Path, network: bool) -> None:

@@ -200,6 +200,7 @@ def test_restart_of_all(tmp_path: Path, stack: ExitStack) -> None:
     assert nodes[0].set("after", 1) == revision + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [False, True])
 def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, stack: ExitStack, share: bool) -> None:
     """A node that restarts alone can't tell whether the last write in its log was committed, and so whether it was ever
@@ -270,6 +271,7 @@ def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, st
     )
 
 
+@pytest.mark.slow
 def test_a_killed_member_can_read_its_commits_alone(tmp_path: Path) -> None:
     """Shortly after a write, a node has recorded that it is committed, so it can read it alone after a crash."""
     with cluster(tmp_path) as nodes:

@@ -60,6 +60,7 @@ def test_a_node_by_itself_has_the_highest_level_at_once(tmp_path: Path) -> None:
             assert [member.release for member in d.members()] == [replidict.__version__]
 
 
+@pytest.mark.slow
 def test_a_write_above_the_level_names_who_is_in_the_way(alone: Dict) -> None:
     """A write that needs a higher feature level is refused, and the error names the missing member that holds the level
     down. Other writes still work."""
@@ -84,12 +85,14 @@ def test_any_number_of_writes_above_the_level_is_refused(alone: Dict, monkeypatc
     assert not alone.delete("0")
 
 
+@pytest.mark.slow
 def test_a_write_that_has_no_time_to_wait_says_what_for(alone: Dict) -> None:
     """A write that times out before the level rises isn't applied, and the error says which level it needs."""
     with pytest.raises(NotCommitted, match="this write needs feature level 7"):
         alone.pop("k", None, timeout=0.05)
 
 
+@pytest.mark.slow
 def test_a_new_cluster_waits_for_no_program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A new cluster has the highest level as soon as its last founder is there, even if others have written before."""
     monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
@@ -125,6 +128,7 @@ def test_an_old_program_that_has_not_used_its_dict_holds_the_level(
             assert last.pop("k", timeout=60) == 1
 
 
+@pytest.mark.slow
 def test_one_founder_with_a_limit_keeps_the_level_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If one founder has `max_feature_level`, the cluster stays at that level, and all members say why. The level rises
     once that node is restarted without the option."""

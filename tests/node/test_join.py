@@ -79,6 +79,7 @@ def assert_settled(nodes: list[Dict]) -> None:
 # -- joining ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_replica_and_its_vote(tmp_path: Path, certificates: Certificates) -> None:
     """A node that joins with voter=False replicates everything and can write, but stays a learner until it is added as
     a voter."""
@@ -96,6 +97,7 @@ def test_a_replica_and_its_vote(tmp_path: Path, certificates: Certificates) -> N
             nodes[0].add_peer(address, voter=False)
 
 
+@pytest.mark.slow
 def test_room_made_beforehand(tmp_path: Path) -> None:
     """`add_peer` adds a member that is not running yet. It is not needed for a majority until it has joined."""
     (address,) = free_addresses(1)
@@ -172,6 +174,7 @@ def test_a_node_of_another_cluster_does_not_join(tmp_path: Path) -> None:
             assert other == {"k": "v"}
 
 
+@pytest.mark.slow
 def test_a_founder_that_never_met_the_others(tmp_path: Path, stack: ExitStack) -> None:
     """If a founder has never met the others, it can be restarted with a join= that names another founder, who needs its
     vote. A new node that was first started with peers= by mistake can also be restarted with join=."""
@@ -184,6 +187,7 @@ def test_a_founder_that_never_met_the_others(tmp_path: Path, stack: ExitStack) -
         assert d.wait_ready(30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [False, True])
 def test_a_cluster_of_one_is_not_the_one_of_its_peers(tmp_path: Path, share: bool) -> None:
     """A node that created a cluster alone can't be opened with peers= that never joined it. Both solutions that the
@@ -292,6 +296,7 @@ def test_a_cluster_is_created_once(tmp_path: Path, stack: ExitStack, rank: int) 
     assert nodes[-1]["key"] == "value"
 
 
+@pytest.mark.slow
 def test_a_member_that_was_away_stops_nobody(tmp_path: Path, stack: ExitStack) -> None:
     """A founder has lost its disk and joined again, and is now the only member. If a removed member returns that knows
     only the founder's previous identity, the founder keeps running, and the returning node learns of its removal."""
@@ -411,6 +416,7 @@ def assert_removed(node: Dict) -> None:
     node.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rank", [0, 2])
 def test_removed_while_it_is_there(tmp_path: Path, rank: int) -> None:
     """A removed node stops by itself, whether it was the leader or not, and can't be opened again."""
@@ -448,6 +454,7 @@ def drop_done_answers(node: Dict) -> None:
     changes.ask = ask_and_lose  # type: ignore[method-assign]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("leads", "answered"), [(True, False), (False, True)])
 def test_a_node_removes_itself(tmp_path: Path, leads: bool, answered: bool) -> None:
     """A node can remove itself, even if it is the leader. The call returns, whether the node first learns that it was
@@ -465,6 +472,7 @@ def test_a_node_removes_itself(tmp_path: Path, leads: bool, answered: bool) -> N
         assert_settled(remaining)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("removed", [True, False])
 def test_stopped_while_it_changes_the_members(tmp_path: Path, removed: bool) -> None:
     """If a node is removed or closed while its membership change is in progress, the caller gets `OutcomeUnknown`."""
@@ -517,6 +525,7 @@ def test_removed_while_it_was_down(tmp_path: Path, stack: ExitStack, which: int)
 # -- members and leader -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_hand_over(tmp_path: Path) -> None:
     """Any node can transfer leadership to any voter, and writes go on."""
     with cluster(tmp_path, timeout=120) as nodes:
@@ -532,6 +541,7 @@ def test_hand_over(tmp_path: Path) -> None:
         assert leader_of(nodes).status().address != before
 
 
+@pytest.mark.slow
 def test_the_configuration_says_who_is_at_an_address(tmp_path: Path) -> None:
     """Only the node id that the cluster's configuration names for an address may connect from it, even if another one
     was seen there before. If the configuration names none, the first id that was seen there may."""

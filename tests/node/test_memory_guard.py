@@ -65,6 +65,7 @@ def test_freed_memory_is_released_before_anything_is_refused():
     subprocess.run([sys.executable, "-c", FRAGMENTS], check=True, timeout=120)
 
 
+@pytest.mark.slow
 def test_only_the_callers_of_that_node_are_refused(tmp_path, monkeypatch):
     """A node that is short of memory shrinks its caches, and refuses values from its own callers and connected
     programs. They can still delete and lock. Other members and the cluster's size limit are not affected."""

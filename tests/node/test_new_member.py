@@ -65,6 +65,7 @@ def assert_refuses_snapshots(d, backup):
     assert not backup.exists()
 
 
+@pytest.mark.slow
 def test_the_copy_is_handed_out_only_when_it_is_whole(start, feed, tmp_path):
     """A new member that has only a part of the data refuses reads, snapshots, backups, connections and exports. A watch
     gets its snapshot once all the data has arrived."""
@@ -85,6 +86,7 @@ def test_the_copy_is_handed_out_only_when_it_is_whole(start, feed, tmp_path):
     assert d.snapshot() == DATA and d.backup(tmp_path / "backup").keys == 2
 
 
+@pytest.mark.slow
 def test_a_restart_does_not_make_a_part_whole(start, feed, tmp_path):
     """A member that has only a part of the data still refuses snapshots after a restart, and the offline commands call
     it incomplete. Once it has had all the data, it allows them even if its cluster is gone."""
@@ -103,6 +105,7 @@ def test_a_restart_does_not_make_a_part_whole(start, feed, tmp_path):
     assert d.snapshot() == DATA and d.backup(tmp_path / "backup").keys == 2
 
 
+@pytest.mark.slow
 def test_a_program_that_shares_a_new_member_waits_too(start, feed):
     """With `share=True`, a program's watch gets its snapshot only when the new member has all the data, although the
     program has received its own copy long before."""
@@ -118,6 +121,7 @@ def test_a_program_that_shares_a_new_member_waits_too(start, feed):
     assert {event.key: event.value for event in asyncio.run(first_change()).events} == d.snapshot() == DATA
 
 
+@pytest.mark.slow
 def test_a_coroutine_without_a_copy_waits_too(start, feed, tmp_path):
     """On a new member, `aio.snapshot()` of a dict that is attached with `copy=False` waits until all the data has
     arrived."""

@@ -62,6 +62,7 @@ def test_new_peers_are_told_to_join(start: Start, how: dict[str, Any]) -> None:
     assert d.status().node_id == node_id
 
 
+@pytest.mark.slow
 def test_a_typo_is_corrected(start: Start) -> None:
     """If `peers=` has a typo, the errors name the unreachable address, and the peer whose list of members differs. The
     node works once the list is corrected."""
@@ -113,6 +114,7 @@ def test_a_timeout_says_who_has_left(start: Start) -> None:
     assert_fails_with(start(a, peers=[other]), rf"the members .*{b}.* differ from peers= .*{other}")
 
 
+@pytest.mark.slow
 def test_a_secret_on_one_node_only(start: Start) -> None:
     """If only one of two nodes has a secret, the errors on both say that they need the same one."""
     addresses = free_addresses(2)
@@ -133,6 +135,7 @@ def test_two_spellings_of_an_address(start: Start) -> None:
     start(addresses[1], peers=addresses)["key"] = "value"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", [{}, {"share": True}], ids=["embedded", "shared"])
 def test_an_address_is_corrected_until_the_first_election(tmp_path: Path, start: Start, how: dict[str, Any]) -> None:
     """A founder's `address=` can be changed before its first election, but not afterwards. The node gets a new id,
@@ -177,6 +180,7 @@ def test_a_refused_first_node_warns_of_the_others(tmp_path: Path, has_address: b
         ReplicatedDict(tmp_path, address=own, peers=addresses)
 
 
+@pytest.mark.slow
 def test_the_wait_for_a_missing_founder_leaves_time_for_the_first_write(start: Start, monkeypatch) -> None:
     """Two of three founders write within their timeout, even if that is shorter than the usual wait."""
     monkeypatch.setattr("replidict.node.founder_check.FIRST_WAIT", 3600.0)

@@ -82,6 +82,7 @@ def test_the_log_warns_once_at_80_percent(tmp_path: Path, caplog: pytest.LogCapt
     assert re.findall(r"the dict is (\d+)% full", caplog.text) == ["81", "83"]
 
 
+@pytest.mark.slow
 def test_the_smallest_member_sets_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The cluster's size limit is the smallest of its members' limits, whether they come from memory or from
     `max_dict_bytes`, and even while that member is down. It is updated when the member restarts with more memory, or is
@@ -157,6 +158,7 @@ def test_the_history_gives_way_only_to_a_large_dict(
         assert (node_of(d).history.oldest <= before) is kept
 
 
+@pytest.mark.slow
 def test_no_write_precedes_the_limit(tmp_path: Path) -> None:
     """In a new cluster, the log entry that sets the size limit directly follows the one that raises the feature level,
     even if a write is waiting."""

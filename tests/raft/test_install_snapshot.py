@@ -441,6 +441,7 @@ def follower_far_behind(root: Path) -> Iterator[tuple[Dict, Callable[[], None]]]
         yield next(d for d in others if d.status().is_leader), catch_up
 
 
+@pytest.mark.slow
 def test_the_rows_of_an_intact_snapshot_are_read_only_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """From the leader's file to the follower's memory, Python reads the rows of an intact snapshot only once."""
     with follower_far_behind(tmp_path) as (_, catch_up):
@@ -452,6 +453,7 @@ def test_the_rows_of_an_intact_snapshot_are_read_only_once(tmp_path: Path, monke
         assert (check_rows.call_count, key_rows.call_count) == (0, 2), "once to restart, and once for the snapshot"
 
 
+@pytest.mark.slow
 def test_a_leader_with_a_damaged_file_stops(tmp_path: Path) -> None:
     """If the leader's database is damaged, the follower discards its snapshot. The leader then finds the damage and
     stops, and the follower gets an intact snapshot from the next leader.
@@ -464,6 +466,7 @@ def test_a_leader_with_a_damaged_file_stops(tmp_path: Path) -> None:
             leader["k"] = 1
 
 
+@pytest.mark.slow
 def test_a_snapshot_that_is_damaged_on_the_leaders_disk_is_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

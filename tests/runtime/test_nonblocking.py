@@ -88,6 +88,7 @@ def test_every_sendall_has_the_flag_against_sigpipe():
     assert lines and [line for line in lines if "NO_SIGPIPE" not in line] == []
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(nonblocking._library is None or not HAS_GIL, reason="this Python releases the GIL, or has none")
 def test_no_other_thread_runs_meanwhile(busy):
     """In a busy program, non-blocking reads and writes never release the GIL. With a very long switch interval, the

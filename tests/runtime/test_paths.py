@@ -43,6 +43,7 @@ def test_the_api(home, share):
     assert not os.listdir()
 
 
+@pytest.mark.slow
 def test_the_command(home):
     """The command expands `~` itself, in every parameter that is a path."""
     (address,) = free_addresses(1)

@@ -79,6 +79,7 @@ def test_sleeping_as_planned_is_no_pause(times):
     assert pauses.seconds_paused(60) == 0
 
 
+@pytest.mark.slow
 @needs_gil
 def test_leases_locks_and_jobs_name_the_pause(any_dict, caplog):
     """If a native call holds the GIL for longer than the TTL, every error and log line about a lost lease, lock or job
@@ -112,6 +113,7 @@ def test_leases_locks_and_jobs_name_the_pause(any_dict, caplog):
     candidate.stop()
 
 
+@pytest.mark.slow
 @needs_gil
 @pytest.mark.parametrize("call", ["write", "read", "lease", "lock"])
 def test_a_call_that_times_out_names_the_pause(call):
@@ -126,6 +128,7 @@ def test_a_call_that_times_out_names_the_pause(call):
         assert blames_pause(failed.value, "timeout=", 0.5), failed.value
 
 
+@pytest.mark.slow
 @needs_gil
 def test_a_leader_names_the_pause(replidict_cluster, caplog):
     """A leader that steps down after its process has not run for an election timeout doesn't blame the majority."""

@@ -17,6 +17,7 @@ from tests.support.share import open_shared
 YEAR = 365 * 86_400
 
 
+@pytest.mark.slow
 def test_durations_may_exceed_the_systems_longest_wait(tmp_path):
     """Timeouts and delays of a year work, although Windows can't wait for more than 49 days, or 24 on a socket."""
     (address,) = free_addresses(1)

@@ -67,6 +67,7 @@ def others(machines, *excluded):
     return [machine for machine in machines if machine not in excluded]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("slow_down", "why"), [(keep_gil_busy, "keep the GIL for 5 ms"), (slow_disk, "its disk takes")]
 )
@@ -261,6 +262,7 @@ def paused(cluster, machine, third):
     machine.pause()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spoil", [closing, cut_off_from_the_third, paused])
 def test_an_unfit_node_is_never_chosen(spoil):
     """A slow leader stays if the only node that could take over is closing, paused, or can't reach all members."""

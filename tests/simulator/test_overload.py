@@ -98,6 +98,7 @@ def test_a_flood_is_confirmed_at_the_capacity(factor, programs):
         assert all(lock.state is HELD for lock in locks) and leader.node.status().term == term
 
 
+@pytest.mark.slow
 def test_a_lock_is_kept_although_its_request_has_waited_longer_than_its_ttl():
     """Under a flood, a lock is granted and kept although its request was queued for longer than its TTL. The lease
     counts from when the request is sent, and renewals overtake the queue.

@@ -72,6 +72,7 @@ def test_faults_are_aimed_at_each_event(monkeypatch: pytest.MonkeyPatch) -> None
     assert not missed
 
 
+@pytest.mark.slow
 def test_the_printed_command_replays_a_run(capsys: pytest.CaptureFixture[str]) -> None:
     """The command that is printed for a run reproduces exactly the same trace."""
     result = simulate(2, aimed=True, seconds=1, keep_trace=None)
@@ -217,6 +218,7 @@ def test_a_failure_is_shown_with_its_seed(capsys: pytest.CaptureFixture[str]) ->
     assert "1 seeds" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_the_whole_trace_is_shown_for_a_seed_that_passes(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "1", "--jobs", "1", "--seconds", "1", "--whole-trace"]) == 0
     assert "RequestVote(" in capsys.readouterr().out

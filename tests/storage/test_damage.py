@@ -94,6 +94,7 @@ def test_a_flipped_bit_is_never_data_lost(victim: tuple[Path, tuple[Any, ...]], 
     assert len(refused) > len(offsets) // 4, "much of it is in use"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [FILE_NAME, WAL])
 def test_a_file_cut_short_is_never_data_lost(victim: tuple[Path, tuple[Any, ...]], tmp_path: Path, name: str) -> None:
     """If the database or its write-ahead log is truncated, emptied or removed, the node is refused."""
@@ -155,6 +156,7 @@ def test_what_does_not_fit_together_is_refused(
     assert re.search(reason.format(middle=last - 20), whole_or_error(copy, victim[1]))
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_in_a_snapshot_never_spreads(tmp_path: Path) -> None:
     """A snapshot with a flipped bit is refused or has another checksum, and a truncated one is refused."""
     with open_rig(tmp_path / "n") as node:

@@ -126,6 +126,7 @@ def test_a_file_that_cannot_be_opened_is_named(tmp_path: Path, name: str, cure: 
         assert d["a"] == 1
 
 
+@pytest.mark.slow
 def test_a_snapshot_that_cannot_be_written_stops_no_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

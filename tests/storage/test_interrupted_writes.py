@@ -216,6 +216,7 @@ def test_a_failed_step_takes_nothing_from_what_has_gathered(base: Path) -> None:
     assert content_after_restart(path) == {f"k{number}": number for number in range(20)}
 
 
+@pytest.mark.slow
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.usefixtures("cached_checksums")
 @pytest.mark.parametrize("kind", ERRORS)

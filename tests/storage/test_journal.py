@@ -70,6 +70,7 @@ def test_scattered_writes_change_few_pages(tmp_path):
         assert len(current_wal_bytes(node.wal())) < 40 * FRAME
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "level", "stride"),
     [(LARGE_KEYS - 1, JOURNAL_LEVEL, 40), (LARGE_KEYS, JOURNAL_LEVEL - 1, 40), (LARGE_KEYS, JOURNAL_LEVEL, 1)],
@@ -83,6 +84,7 @@ def test_who_has_no_journal(tmp_path, keys, level, stride):
     assert not has_journal(node.file)
 
 
+@pytest.mark.slow
 def test_the_journal_is_limited(tmp_path):
     """Without merging, the journal grows to half of the dict's keys. Further changes go directly to the state table."""
     with filled_node(tmp_path) as node:
@@ -217,6 +219,7 @@ def test_a_flipped_bit_in_mid_merge_is_harmless_or_noticed(in_mid_merge):
     assert any("journal record" in each for each in verdicts) and any("state row" in each for each in verdicts)
 
 
+@pytest.mark.slow
 def test_a_journal_that_was_loaded_takes_little_memory(tmp_path, in_mid_merge):
     """A loaded journal takes less than 65 bytes per key besides the values, even during a merge. With a Python object
     for each number, it would take 250.

@@ -126,6 +126,7 @@ def bytes_written() -> int:
     return int(text.split("wchar: ")[1].split()[0])
 
 
+@pytest.mark.slow
 @needs_linux("a count of the bytes that a process has written")
 def test_what_is_written_for_each_byte_stored(tmp_path: Path) -> None:
     """For each byte of large values, a little more than two bytes are written. Writing them to the log and to the state

@@ -109,6 +109,7 @@ def test_it_is_alive_but_not_ready(tmp_path):
         assert "replidict_read_only 1.0" in http.get("/metrics").text
 
 
+@pytest.mark.slow
 def test_it_completes_no_majority(tmp_path):
     """If the leader's directory is deleted, the other two nodes elect a new leader, and can't count the old one towards
     a majority. `replidict backup` still saves its data.
@@ -153,6 +154,7 @@ def test_a_newcomer_is_told_the_cause(tmp_path, monkeypatch, share, loss):
     assert restored(tmp_path / "backup", path) == {"precious": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "attached"])
 def test_those_who_wait_for_changes_are_told_the_cause(tmp_path, kind, caplog):
     """If the database is deleted, stream readers, watches and listeners stop with an error that names the cause. A

@@ -82,6 +82,7 @@ def test_a_busy_program_keeps_its_node(tmp_path: Path) -> None:
             assert scrub.next_deadline() - began > took / (2 * scrubber.SHARE)
 
 
+@pytest.mark.slow
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("seed", range(12))
 def test_what_changes_meanwhile_is_no_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:

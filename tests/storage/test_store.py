@@ -199,6 +199,7 @@ def test_close_in_the_middle_of_things(tmp_path: Path, caplog: pytest.LogCapture
 # -- restart, growth ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_restart_replays_a_short_tail(tmp_path: Path) -> None:
     """The state table follows the log closely, so a restart replays only a few hundred entries."""
     node = Rig(tmp_path)
@@ -235,6 +236,7 @@ def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
                 )
 
 
+@pytest.mark.slow
 def test_edits_in_pieces_are_one_step_for_every_reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the disk is too full to update the state table in one transaction, the update is made in pieces. Between any
     two of them, a snapshot, a check and a restart find the state after the whole update."""
@@ -265,6 +267,7 @@ def test_edits_in_pieces_are_one_step_for_every_reader(tmp_path: Path, monkeypat
                 assert not state_table.unfinished(restarted.connection)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["room", "full at the next step", "full while deleting"])
 def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, then: str
@@ -337,6 +340,7 @@ def test_a_leftover_name_may_be_written_again(tmp_path: Path, monkeypatch: pytes
             assert restarted.machine.digest() == digest
 
 
+@pytest.mark.slow
 def test_removing_many_keys_and_their_rows_takes_two_steps(tmp_path: Path) -> None:
     """The step that applies a mass deletion neither deletes the rows nor updates the digest. The next few writes do,
     and a crash before that loses nothing.
@@ -606,6 +610,7 @@ def test_an_install_takes_no_memory_for_what_it_replaces(tmp_path: Path) -> None
     assert int(done.stdout) < 24, "MiB"
 
 
+@pytest.mark.slow
 def test_a_snapshot_sees_one_moment_while_writes_go_on(tmp_path: Path) -> None:
     """A snapshot taken during writes contains the state at one applied index."""
     node = filled(tmp_path / "n")

@@ -131,6 +131,7 @@ def test_two_crashes_in_a_row(tmp_path: Path) -> None:
     assert whole_or_error(path, acknowledged) == "whole"
 
 
+@pytest.mark.slow
 def test_damage_before_the_last_transaction_is_seen(
     growing: list[tuple[Path, tuple[Any, ...]]], tmp_path: Path
 ) -> None:
@@ -205,6 +206,7 @@ def test_on_macos_the_node_syncs_each_commit_itself(tmp_path, monkeypatch):
             assert synced[-1] == (tmp_path / WAL).read_bytes()
 
 
+@pytest.mark.slow
 def test_the_log_has_its_full_size_from_the_start(tmp_path: Path) -> None:
     """The log is created at its full size, because syncing a file that grows costs more. It passes the check even
     before anything is written to it."""

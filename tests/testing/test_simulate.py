@@ -343,6 +343,7 @@ def test_wrong_arguments_are_refused(wrong: dict[str, Any]) -> None:
         simulate(**{"workload": Counting(in_one_command), **wrong})
 
 
+@pytest.mark.slow
 def test_edits_and_listeners_are_simulated() -> None:
     """Through all faults, no stored edit is lost, and each process's listener ends up with the value."""
     stored: set[float] = set()

@@ -65,6 +65,7 @@ def credentials(request, node):
 # -- somebody in between ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_no_key_or_value_is_in_the_bytes(tmp_path, monkeypatch):
     """With nothing but a secret, a relay sees no key, value or credential: not between members, and not to a connected
     program or the command, with the secret or with a token."""
@@ -268,6 +269,7 @@ def test_an_invalid_list_of_secrets(tmp_path, secret):
     assert SECRET not in str(raised.value)
 
 
+@pytest.mark.slow
 def test_a_node_process_gets_all_secrets(tmp_path):
     """With `share=True` and a list of secrets, the node process accepts a client that has only the second secret."""
     [address] = free_addresses(1)

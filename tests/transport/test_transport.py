@@ -154,6 +154,7 @@ def test_idle_nodes_sleep(net: Net) -> None:
     assert all(len(host.events) == 2 for host in hosts)  # no connection was lost
 
 
+@pytest.mark.slow
 def test_dropped_nodes_stay_out(net: Net, caplog: pytest.LogCaptureFixture) -> None:
     """A node that was dropped gets no connection, whichever side tries, until it is added again."""
     one, two, three = net.mesh(3, "secret")
@@ -331,6 +332,7 @@ def test_peers_reconnect_while_dns_is_down(net, names, caplog, hangs):
     assert "at its last known IP address" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_hanging_resolver_blocks_nothing(net: Net, names: Names, caplog: pytest.LogCaptureFixture) -> None:
     """The node goes on while another thread looks up a name. If the lookup takes long, a warning is logged."""
     names.answers.clear()  # lookups of a.test hang

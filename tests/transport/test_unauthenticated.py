@@ -148,6 +148,7 @@ def test_a_member_that_comes_and_goes(net: Net, caplog: pytest.LogCaptureFixture
 FAREWELL = MembersAre(7, 12, ["127.0.0.1:1"], [], {}, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rank", [0, 2], ids=["less than the others", "greater"])
 def test_a_removed_node_is_sent_the_members(net: Net, rank: int, caplog: pytest.LogCaptureFixture) -> None:
     """When a removed node connects to members, they tell it who the members are. Their engines hear nothing of it, and

@@ -376,6 +376,7 @@ def test_half_a_client_is_refused() -> None:
 # -- hostile bytes ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @given(data=st.lists(st.binary(max_size=200) | st.binary(max_size=60).map(frame), max_size=8))
 @slow

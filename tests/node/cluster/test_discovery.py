@@ -91,6 +91,7 @@ def test_nodes_with_the_same_arguments_form_one_cluster(start):
     wait_until(lambda: {d.status().feature_level for d in nodes} == {LEVEL}, "all have the highest level")
 
 
+@pytest.mark.slow
 def test_a_cluster_that_is_created_again_has_another_id(start):
     """A cluster that is created again at the same address, with an empty directory, gets another id."""
     [address] = free_addresses(1)
@@ -161,6 +162,7 @@ def test_a_node_counts_once_under_two_names_and_not_at_all_without_a_vote(start)
     assert [member.address for member in nodes[0].members() if not member.voter] == [addresses[0]]
 
 
+@pytest.mark.slow
 @needs_many_loopbacks
 def test_a_name_stands_for_all_its_addresses_and_members_keep_their_own_names(start, names, certificates):
     """A host name in `discover=` stands for all IP addresses that it resolves to. The members keep their own host
@@ -213,6 +215,7 @@ def test_a_function_that_hangs_is_reported_and_does_not_block_close(start, monke
     assert len(calls) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [False, True])
 def test_a_function_that_hangs_is_called_again(start, monkeypatch, share):
     """If the first call of a `discover=` function never returns, the node calls it again and uses that answer."""
@@ -230,6 +233,7 @@ def test_a_function_that_hangs_is_called_again(start, monkeypatch, share):
         released.set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [False, True])
 def test_a_bad_entry_prevents_founding_but_not_joining(start, share):
     """A node doesn't create a cluster while its `discover=` list has an invalid entry, which may stand for a machine
@@ -242,6 +246,7 @@ def test_a_bad_entry_prevents_founding_but_not_joining(start, share):
     assert_one_cluster([start(first, first, voter_count=1), d])
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="there is no node process")
 def test_a_program_that_attached_before_the_founding_survives_its_node_process(start):
     """A program that attached to its node before the cluster was created keeps working, and keeps its data, when the
@@ -349,6 +354,7 @@ def test_an_old_node_that_returns_after_a_recovery_is_not_taken_for_a_second_clu
     assert "Decide which one to keep" not in caplog.text and "address= and peers=" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_node_that_an_operator_removed_stays_out_until_it_is_emptied(start):
     """A node that was removed with `remove_peer` doesn't rejoin through `discover=`, unless it has an empty
     directory."""
@@ -398,6 +404,7 @@ def test_a_node_joins_a_cluster_of_the_previous_release(start, tmp_path):
         member.kill()
 
 
+@pytest.mark.slow
 def test_asyncio_and_uris_take_the_same_arguments(tmp_path):
     """`discover=` and `voter_count=` can be parsed from the text of a URL, and `replidict.aio.open` accepts them."""
     [address] = free_addresses(1)

@@ -194,6 +194,7 @@ def test_a_node_stays_where_it_is_while_the_others_would_not_recognize_it(tmp_pa
     assert offline.inspect(tmp_path).identity.address == old
 
 
+@pytest.mark.slow
 def test_a_node_that_joins_below_level_5_does_not_move(machines, monkeypatch):
     """A node of a cluster at feature level 4 can't move to a new address. A move would make its directory unreadable
     for release 0.4.0, to which the cluster may still be rolled back."""

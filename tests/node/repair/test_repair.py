@@ -195,6 +195,7 @@ def test_a_damaged_journal_is_repaired(trio):
     assert "journal record" in (trio.path / REPAIR).read_text()
 
 
+@pytest.mark.slow
 def test_an_attached_program_outlives_the_repair(trio):
     """If the node process of a shared dict dies and the next one finds damage, the program keeps working through the
     repair and loses no data."""
@@ -234,6 +235,7 @@ def test_a_shared_member_finds_peers_that_have_moved(tmp_path):
         assert trio.open(share=True, discover=lambda: trio.addresses)["key"] == VALUE
 
 
+@pytest.mark.slow
 def test_a_member_needs_no_list_to_repair_itself(trio):
     """A damaged member that is opened with `peers=[]` repairs itself from the members that its directory names."""
     damage_database(trio.path)
@@ -242,6 +244,7 @@ def test_a_member_needs_no_list_to_repair_itself(trio):
     wait_for_voters(d)
 
 
+@pytest.mark.slow
 def test_a_deleted_database_is_damage_even_without_a_mark(tmp_path):
     """With `durability="process"`, a directory whose database was deleted counts as damaged and is repaired. Only the
     `member` file shows that it is not new."""
@@ -251,6 +254,7 @@ def test_a_deleted_database_is_damage_even_without_a_mark(tmp_path):
         assert trio.open()["key"] == VALUE
 
 
+@pytest.mark.slow
 def test_reads_wait_if_the_record_is_damaged_before_the_admission(tmp_path):
     """If a repair is interrupted before the node has rejoined, and the record of the repair is damaged, the first read
     after the next start still returns the cluster's data."""
@@ -264,6 +268,7 @@ def test_reads_wait_if_the_record_is_damaged_before_the_admission(tmp_path):
         assert trio.open().get("key") == VALUE
 
 
+@pytest.mark.slow
 def test_reads_wait_until_the_dict_is_back(trio):
     """Until a member under repair has received the data, its reads time out instead of showing an empty dict. That
     holds after a restart too, even if the record of the repair is damaged."""
@@ -331,6 +336,7 @@ def test_a_refusal_after_a_bad_row_changes_no_file(trio, killed):
     trio.refuses("checksum.*repair=False", options=Options(repair=False))
 
 
+@pytest.mark.slow
 def test_what_is_not_damage_is_not_repaired(trio):
     """A database of a newer release is refused, not repaired. So is a diverged or superseded directory, even if it is
     damaged."""
@@ -344,6 +350,7 @@ def test_what_is_not_damage_is_not_repaired(trio):
         trio.refuses("must not be opened again", error)
 
 
+@pytest.mark.slow
 def test_a_repair_needs_level_7(tmp_path):
     """Below feature level 7, a damaged member is not repaired, because the cluster can still be rolled back
     to 0.6.0."""
@@ -352,6 +359,7 @@ def test_a_repair_needs_level_7(tmp_path):
         trio.refuses("feature level 7")
 
 
+@pytest.mark.slow
 def test_a_repair_needs_a_healthy_majority(trio):
     """With two of three members damaged, neither gives up its files."""
     trio.second.close()
@@ -363,6 +371,7 @@ def test_a_repair_needs_a_healthy_majority(trio):
         assert isinstance(second.exception(), StorageError)
 
 
+@pytest.mark.slow
 def test_one_of_two_voters_is_not_repaired(trio):
     """In a cluster of two voters, a damaged member is not repaired, because the other voter alone is not a majority."""
     with trio.open():
@@ -371,6 +380,7 @@ def test_one_of_two_voters_is_not_repaired(trio):
     trio.refuses("no leader has agreed.*replidict recover", timeout=1)
 
 
+@pytest.mark.slow
 def test_a_removed_member_is_not_repaired(trio):
     """A member that was removed can't get back into the cluster by repairing itself."""
     trio.first.remove_peer(trio.addresses[2])
@@ -390,6 +400,7 @@ def test_two_wiped_founders_do_not_replace_the_last_copy(trio):
     trio.refuses("created anew.*only copy", timeout=3)
 
 
+@pytest.mark.slow
 def test_a_majority_that_was_rolled_back_does_not_replace_the_last_copy(trio):
     """A damaged member refuses to repair itself from a majority that lacks an acknowledged write, even if the
     majority's log has grown longer than its own."""
@@ -412,6 +423,7 @@ def test_a_majority_that_was_rolled_back_does_not_replace_the_last_copy(trio):
     trio.refuses("lacks writes.*only copy", timeout=3)
 
 
+@pytest.mark.slow
 def test_one_repair_a_day(trio, monkeypatch):
     """A member that is damaged again within a day refuses a repair and advises new hardware. A later repair keeps both
     sets of damaged files."""

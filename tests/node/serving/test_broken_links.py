@@ -21,6 +21,7 @@ def links_down(node):
     return {member.address: member.disconnected for member in node.members() if member.disconnected}
 
 
+@pytest.mark.slow
 def test_errors_and_members_name_the_link_that_is_down(tmp_path, monkeypatch):
     """If the link between two members is down, every member lists it in `members()`. A follower that is cut off from
     the leader also names the link in its status and errors."""

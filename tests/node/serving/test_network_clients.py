@@ -91,6 +91,7 @@ def test_a_client_asks(net: Net, caplog: pytest.LogCaptureFixture) -> None:
     assert warnings(caplog) == []
 
 
+@pytest.mark.slow
 def test_a_client_that_waits_is_pinged_and_one_that_rests_is_dropped(net: Net) -> None:
     """While a client waits for an answer, the node pings it. An idle client is disconnected after a minute."""
     hosts, asked = hosts_and_requests(net)
@@ -297,6 +298,7 @@ def test_two_large_requests_at_once(net: Net, monkeypatch: pytest.MonkeyPatch) -
         net.run(lambda: any(client.read() and client.gone for client in two))
 
 
+@pytest.mark.slow
 def test_a_client_that_stops_half_way_is_dropped(net: Net, caplog: pytest.LogCaptureFixture) -> None:
     """A request may arrive slowly, but if nothing arrives for a while, the client is disconnected, and the log says
     why."""

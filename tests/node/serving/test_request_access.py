@@ -187,6 +187,7 @@ def test_a_node_hashes_no_large_value_of_a_token(both, monkeypatch):
     assert not built
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_access_token", [True, False])
 def test_no_value_of_a_token_holds_up_the_http_port(both, monkeypatch, with_access_token):
     """The HTTP server converts a large value to JSON in a separate thread. It refuses to show a huge int, whose
@@ -299,6 +300,7 @@ def test_writes_for_tokens_do_little_work_in_one_entry(both):
     assert node["app/number"] == 641 and node._core.copy.machine.applied_index - before >= 10
 
 
+@pytest.mark.slow
 def test_a_client_can_tell_whether_its_node_is_current(tmp_path):
     """`Client.is_current` is true while the node has a majority, and false after it has lost it. That works even with a
     token that may read no key."""
@@ -408,6 +410,7 @@ def test_any_requests(both, caplog, seed):
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 
+@pytest.mark.slow
 def test_any_bytes(both, caplog):
     """Malformed and corrupted frames from a token's client change no keys of others, and cause no error in the node's
     log."""

@@ -112,6 +112,7 @@ def test_the_copy_has_what_may_be_read(node, token):
         assert dict(d) == {"flags/a": 1} and len(d) == 1 and d.scan() == [("flags/a", 1)] and everything[8] == 5
 
 
+@pytest.mark.slow
 def test_transactions_that_conflict_get_through(node, token):
     """A token's transaction commits in the end despite repeated conflicts, both on keys that it may write and on keys
     that it may only read."""
@@ -386,6 +387,7 @@ def test_the_ids_of_a_resent_batch_count_once(node, token, monkeypatch):
         assert holder.ask(q.NOTHING_BUT_ORDER) is not None
 
 
+@pytest.mark.slow
 def test_a_program_reconnects_however_many_leases_it_has_asked_for(node, token, tmp_path, monkeypatch):
     """A program that has asked for more leases than `IDS_MAX` while its node was down can still reconnect. It keeps its
     old lease, and all the new ones are granted."""
@@ -574,6 +576,7 @@ def stop_event(d):
     return event
 
 
+@pytest.mark.slow
 def test_a_write_after_the_revocation_is_known_to_be_refused(node):
     """A write right after its token was revoked raises `AccessDenied` and is not applied. Its outcome is never reported
     as unknown, even if it is in flight when the process hears of the revocation."""
@@ -630,6 +633,7 @@ def test_revocation_and_expiry_across_a_failover(tmp_path):
         assert survivors[1].tokens(timeout=60) == () and survivors[1].leader("own/lock") is None
 
 
+@pytest.mark.slow
 def test_the_token_itself_appears_nowhere(node, tmp_path, caplog):
     """The log names a token when it is created, refused and revoked, but no log line, repr or file contains the token
     itself. The token still works with a restored backup."""
