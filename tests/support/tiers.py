@@ -25,13 +25,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Select the quick tier, unless the command names a path or a mark."""
+    """Select the quick tier, unless the user has chosen tests by their path, their marks or their last failure."""
     global EFFORT
     EFFORT = config.option.effort
     if EFFORT < 1:
         raise pytest.UsageError("--effort must be at least 1")
-    if not config.option.file_or_dir and not config.option.markexpr:
+    has_path = config.option.file_or_dir or TESTS in config.invocation_params.dir.parents
+    if not (has_path or config.option.markexpr or config.getoption("lf", False)):
         config.option.markexpr = QUICK_TIER
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    if config.option.markexpr == QUICK_TIER:
+        terminalreporter.write_line("Only quick tests were selected. For others, name a path, or run `make test-slow`.")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
