@@ -342,10 +342,17 @@ def test_a_running_site_may_write_during_the_import(node):
         assert [entry.key for entry in table.entries(text_keys=False)] == ["ann"]
 
 
-def test_no_files_are_left_beside_the_database_of_another_user(node, monkeypatch):
+@pytest.mark.skipif(os.name == "nt", reason="files have no groups")
+@pytest.mark.parametrize("is_writable", [False, True], ids=["read-only", "writable through a group"])
+def test_no_files_are_left_beside_the_database_of_another_user(node, monkeypatch, is_writable):
     """The owner couldn't write to the importing user's `-wal` and `-shm` files, so all its writes would fail."""
-    monkeypatch.setattr(os, "access", lambda path, mode: mode != os.W_OK or os.path.isdir(path))
+    monkeypatch.setattr(os, "access", lambda path, mode: is_writable or mode != os.W_OK or os.path.isdir(path))
     run_sql("PRAGMA journal_mode = WAL; CREATE TABLE t AS SELECT 'ann' AS k")
+    os.chmod(".", 0o775)
+    os.chmod("shop.db", 0o664 if is_writable else 0o644)
+    owner = os.stat("shop.db")
+    monkeypatch.setattr(os, "geteuid", lambda: owner.st_uid + 1)
+    monkeypatch.setattr(os, "getegid", lambda: owner.st_gid + 1)
     with open_table(Path("shop.db"), "t", "k") as table:
         assert [entry.key for entry in table.entries(text_keys=False)] == ["ann"]
     assert glob.glob("shop.db*") == ["shop.db"]

@@ -9,6 +9,8 @@ import json
 import os
 import shutil
 import sqlite3
+import stat
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -170,9 +172,7 @@ def _uri_for_reading(path: Path) -> Iterator[str]:
     log = Path(f"{path}-wal")
     is_in_wal_mode = _header_of(path)[18:19] == b"\x02"
     has_lock_files = log.exists() and Path(f"{path}-shm").exists()
-    # Beside another user's database, the new files would be read-only for its owner, whose writes would then fail.
-    may_create_files = os.access(path.parent, os.W_OK) and os.access(path, os.W_OK)
-    if not is_in_wal_mode or has_lock_files or may_create_files:
+    if not is_in_wal_mode or has_lock_files or _may_create_lock_files(path):
         yield f"{sqlite_uri(path)}?mode=ro"
         return
     before = _versions_of(path, log)
@@ -185,6 +185,19 @@ def _uri_for_reading(path: Path) -> Iterator[str]:
         yield immutable_uri(path)
     if _versions_of(path, log) != before:
         raise InvalidFile("a program has changed it while it was being read: import it again")
+
+
+def _may_create_lock_files(path: Path) -> bool:
+    """Whether this user can create `-wal` and `-shm` files that the database's other users can write to. Otherwise
+    all their writes would fail."""
+    if not (os.access(path.parent, os.W_OK) and os.access(path, os.W_OK)):
+        return False
+    if sys.platform == "win32" or os.geteuid() == 0:  # SQLite gives root's files to the database's owner
+        return True
+    database = path.stat()
+    folder = path.parent.stat()
+    new_group = folder.st_gid if folder.st_mode & stat.S_ISGID else os.getegid()
+    return new_group == database.st_gid or not database.st_mode & stat.S_IWGRP
 
 
 def _versions_of(*paths: Path) -> list[tuple[int, int]]:
