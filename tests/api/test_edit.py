@@ -156,11 +156,18 @@ def test_another_kind_of_write_is_not_overwritten(d, key, write):
     assert "that write was made: take that statement out of the block" in str(conflict.value)
 
 
+@pytest.fixture
+def long_turns(monkeypatch):
+    """Keeps a pause of the machine from ending an edit's turn."""
+    monkeypatch.setattr("replidict.api.edit.LOCK_TTL", 60.0)
+
+
 def replace(t, key):
     t.get(key)
     t[key] = [0]
 
 
+@pytest.mark.usefixtures("long_turns")
 def test_losing_the_turn_is_no_error(d, caplog):
     """If the lock of an `edit` is broken, the change is still stored, provided that nobody else has written the key."""
     with d.edit("list", []) as items:
@@ -172,6 +179,7 @@ def test_losing_the_turn_is_no_error(d, caplog):
     assert "replidict.transact" not in caplog.text
 
 
+@pytest.mark.usefixtures("long_turns")
 def test_a_conflict_says_that_the_turn_was_lost(d):
     """If the key is written after an edit has lost its turn, the error mentions that loss."""
     with pytest.raises(TransactionConflict, match="lost its turn"), d.edit("list", []) as items:
@@ -182,6 +190,7 @@ def test_a_conflict_says_that_the_turn_was_lost(d):
 
 
 @pytest.mark.parametrize("is_awaited", [False, True])
+@pytest.mark.usefixtures("long_turns")
 @in_a_loop
 async def test_a_blocking_edit_does_not_freeze_its_event_loop(d, is_awaited):
     """A blocking edit fails at once if another task of its loop has the turn. It may edit another key meanwhile, and

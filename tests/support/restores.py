@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 from replidict import ReplicatedDict
@@ -10,6 +11,8 @@ from replidict.storage.offline import survivors
 from tests.support.clusters import QUICK, free_addresses, wait_until
 
 ALL = range(3)
+PATIENT = replace(QUICK, election_timeout=1.25)
+"""With these options, a restored node waits 5 s for a rival's answer, so it doesn't take a pause for silence."""
 
 
 class Machines:
@@ -19,14 +22,16 @@ class Machines:
         self.root = root
         self.backup = root / "backup"
         self.addresses = free_addresses(3)
-        self.arguments = {"discover": self.addresses, "options": QUICK, "timeout": 60}
+        self.arguments = {"discover": self.addresses, "timeout": 60}
         self.nodes = {}
+        self.restored = set()
 
     def path(self, number):
         return self.root / str(number)
 
     def start(self, number, **arguments):
-        arguments = {"address": self.addresses[number]} | self.arguments | arguments
+        options = PATIENT if number in self.restored else QUICK
+        arguments = {"address": self.addresses[number], "options": options} | self.arguments | arguments
         self.nodes[number] = ReplicatedDict(self.path(number), **arguments)
         return self.nodes[number]
 
@@ -53,14 +58,17 @@ class Machines:
 
     def wipe(self, number):
         shutil.rmtree(self.path(number), ignore_errors=True)
+        self.restored.discard(number)
 
     def restore(self, number):
         self.wipe(number)
         ReplicatedDict.restore(self.backup, self.path(number), address=self.addresses[number])
+        self.restored.add(number)
 
     def recover(self, number):
         with survivors(self.path(number), []) as disks:
             disks.recover()
+        self.restored.add(number)
 
     def assert_one_cluster(self, *keys):
         """Check that the running nodes become one cluster, which has exactly these keys."""

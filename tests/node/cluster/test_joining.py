@@ -54,6 +54,6 @@ def test_a_fellow_member_that_is_in_another_cluster_is_noticed(tmp_path, caplog)
         other["key"] = "theirs"
         with ReplicatedDict(tmp_path / "n1", address=own, join=named) as d:
             wait_until(lambda: f"To join {named}, give this node an empty directory" in caplog.text, "it warns")
-            assert d.status().keys == 1
+            wait_until(lambda: d.status().keys == 1, "it has its data")
         with ReplicatedDict(tmp_path / "empty", address=own, join=named, timeout=60) as d:
             assert d.get("key", linearizable=True) == "theirs"

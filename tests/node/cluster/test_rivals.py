@@ -28,7 +28,7 @@ from tests.support import serving
 from tests.support.clusters import free_addresses, leader_of, node_of, wait_until
 from tests.support.command import recover, run
 from tests.support.processes import Process, equal_copies, start_all
-from tests.support.restores import ALL, Machines
+from tests.support.restores import ALL, PATIENT, Machines
 from tests.support.wire import SECRET
 
 FOUND = "its dict was found running at"
@@ -51,6 +51,7 @@ def twins(machines):
     for number, disk in enumerate(disks):
         disk.path.rename(machines.path(number))
         machines.addresses[number] = disk.identity.address
+        machines.restored.add(number)
     return machines
 
 
@@ -133,6 +134,7 @@ def test_one_copy_of_a_restored_directory_opens(machines, monkeypatch):
     machines.restore(0)
     for number in (1, 2):
         shutil.copytree(machines.path(0), machines.path(number))
+        machines.restored.add(number)
     both = threading.Barrier(2, timeout=60)
     check = RivalCheck.run
 
@@ -220,6 +222,7 @@ def test_serve_exits_with_the_status_that_prevents_restarts(twins):
     """`replidict serve` prints the advice, and exits with status 8."""
     twins.start(0)
     flags = ["--data", str(twins.path(1)), "--addr", twins.addresses[1], "--http", *free_addresses(1)]
+    flags += ["--option", f"election_timeout={PATIENT.election_timeout}"]
     done = serving.run("serve", *flags, "--discover", ",".join(twins.addresses))
     assert done.returncode == 8
     assert FOUND in done.stderr
@@ -287,7 +290,7 @@ def test_a_node_opens_if_it_learns_nothing(twins, trouble):
     discover = {"silence": twins.addresses, "a failed lookup": lambda: 1 / 0, "a hanging lookup": over.wait}[trouble]
     with socket.create_server(split_address(twins.addresses[0])), ExitStack() as stack:
         stack.callback(over.set)
-        assert twins.start(1, discover=discover, timeout=0.5)["old"]
+        assert twins.start(1, discover=discover, timeout=0.5).get("old", timeout=60)
 
 
 @pytest.mark.slow
