@@ -9,7 +9,8 @@ Rules:
 2. It takes no part in elections until each peer is connected or has answered that it has no entries, but it waits for
    at most `FIRST_WAIT` seconds, and a third of the dict's timeout, so that the first write has time to commit. A
    refused connection is no answer, because that node may be restarting. The founder goes on asking afterwards. It
-   stops waiting for silent peers once a write has used a third of its own timeout, or a peer asks for its vote.
+   stops waiting for silent peers once a write has used a third of its own timeout, or a peer asks for its vote. So
+   a node with data that is slow or restarting may be overlooked well before `FIRST_WAIT` is over.
 3. An address is *taken* if its node has another cluster id, and has stored or applied entries. A node without entries
    doesn't count, or one founder with a typo would hold up all the others.
 4. While an address is taken, the founder takes no part in elections. Only a different answer from that address frees
