@@ -435,6 +435,7 @@ async def test_locks(a: Async) -> None:
     await permits.release()
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @in_a_loop

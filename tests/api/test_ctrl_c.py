@@ -30,6 +30,7 @@ def dict_that_can_lose_its_majority(root, kind="own"):
             yield d, other.close
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "attached", "connected-none"])
 def test_it_holds_locks_and_has_writes_pending(tmp_path, kind):

@@ -621,6 +621,7 @@ def test_fork_does_not_disturb_the_cluster(tmp_path: Path) -> None:
         assert connections == [[peer.connections for peer in copy_of(n).engine.peers.values()] for n in nodes]
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @FORKS
 def test_fork_while_others_write(any_dict: Dict) -> None:
@@ -688,6 +689,7 @@ def test_without_quorum_nothing_was_sent(tmp_path: Path) -> None:
         assert lone.status().leader is None
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_timeout_of_its_own(tmp_path: Path, kind: str) -> None:

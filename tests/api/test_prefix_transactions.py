@@ -142,6 +142,7 @@ def test_all_ranges_are_summarized_in_one_pass_over_the_keys():
         assert summaries(counting, ranges) == expected and counting.passes == 1
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("stale", [ReadSet.stale, lambda self: False], ids=["here", "in the log"])
 def test_a_page_depends_on_the_range_that_it_covers(d, stale, rng):
@@ -239,6 +240,7 @@ def test_a_node_without_readers_builds_its_index_while_it_commits(replidict_dict
     assert machine.key_index.others(None, None) == sorted(machine.find(key).key for key in range(20) if key in d)
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 def test_the_first_attempt_commits_beside_a_busy_writer(dict_of_module):
     """A transaction that reads 3,000 keys under one prefix never conflicts with a thread that keeps writing under

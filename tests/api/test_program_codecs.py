@@ -100,6 +100,7 @@ def test_adding(cluster: Dicts) -> None:
     assert 0 < (d.ttl("brief") or 0) <= 60.1
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 def test_writes_on_other_nodes_count(cluster: Dicts) -> None:
     """With a custom codec, `compare_and_set` and `increment` see every write that another node has acknowledged before
@@ -117,6 +118,7 @@ def test_writes_on_other_nodes_count(cluster: Dicts) -> None:
         assert not node.compare_and_set("k", n + 1, 0)
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 def test_many_add_at_a_time(cluster: Dicts) -> None:
     """Concurrent increments on all nodes are applied once each, and each returns a different number."""

@@ -134,8 +134,7 @@ def test_every_call_is_repeated():
     assert methods - set(re.findall(r"\.(\w+)\(", inspect.getsource(every_call))) == rare | with_files
 
 
-@pytest.mark.slow
-@pytest.mark.further_cases_exhaustive
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", [*KINDS, "token"])
 def test_calls_that_succeed(tmp_path, kind, monkeypatch):
     """Repeating successful calls, from threads and coroutines, makes no container grow in the program or in its
@@ -209,8 +208,7 @@ def fail_repeatedly(d, waits, numbers):
         list(pool.map(run_without_loop, [attempt(wait, d, n) for wait in waits for n in numbers]))
 
 
-@pytest.mark.slow
-@pytest.mark.further_cases_exhaustive
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", KINDS)
 def test_calls_that_time_out_or_are_cancelled(tmp_path, kind):
     """Repeating calls that time out or are cancelled during an outage makes no container grow in the program or in its
@@ -234,7 +232,7 @@ def test_calls_that_time_out_or_are_cancelled(tmp_path, kind):
         assert_steady([d, node], partial(fail_repeatedly, d, [*WAITS, *more]))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_calls_that_wait_for_the_copy(d):
     """Reads that time out or are cancelled while the local copy is not readable leave nothing behind in memory."""
     copy_of(d)._has_what_readers_saw = lambda: False
@@ -243,7 +241,7 @@ def test_calls_that_wait_for_the_copy(d):
     assert_steady([d], partial(fail_repeatedly, d, [lambda d, n: d.get(name(n)), _snapshot]))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_removed_quota_is_forgotten_without_another_write(tmp_path):
     """Removing a quota frees its entry in the `QuotaTable` at once, not only at the next write."""
     with ReplicatedDict(tmp_path) as d:
@@ -253,7 +251,7 @@ def test_a_removed_quota_is_forgotten_without_another_write(tmp_path):
         assert not census([d])["QuotaTable"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_registration_keeps_no_old_values(tmp_path):
     """A client without a local copy keeps no values of its registration in its watch history, only the fact that the
     key was stored."""

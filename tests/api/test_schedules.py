@@ -389,6 +389,7 @@ def test_a_token_for_the_queue_is_enough(tmp_path, clock, copy):
             wait_until(lambda: schedule.next_run is None, "the schedule has ended")
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_in_a_simulation_with_faults(seed):

@@ -127,6 +127,7 @@ async def typed_values(d, n):
     assert view["file"] == view.get("file")
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", pytest.param("connected-part", marks=pytest.mark.slow)])
 def test_every_call_passes_the_exception_on(tmp_path, kind):

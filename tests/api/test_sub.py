@@ -33,6 +33,7 @@ def d(whole: Dict) -> Dict:
 KEYS = st.sampled_from(["a", "b", "c/d", "", "\U0010ffff"])
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @settings(max_examples=100)
 @given(calls=st.lists(st.tuples(st.sampled_from(sorted(CALLS)), KEYS, st.integers(0, 9)), max_size=12))

@@ -253,6 +253,7 @@ def test_a_body_that_fails_on_what_is_not_current_runs_again(d: Dict) -> None:
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("face", ["threads", "coroutines"])
 def test_nothing_is_decided_on_an_old_copy(face: str) -> None:
@@ -612,6 +613,7 @@ def test_a_process_requests_a_lock_once(d: Dict, monkeypatch: pytest.MonkeyPatch
     assert d["a"] == 3
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 def test_a_turn_that_does_not_end_holds_up_nobody(d: Dict) -> None:
     """A transaction that keeps losing conflicts takes a lock on its keys. If such a transaction hangs, or the lock is

@@ -157,6 +157,7 @@ def test_a_job_that_does_not_fit_is_passed_to_a_worker_that_it_fits(d, start):
     assert [(job.value, job.attempts) for job in seen] == [(Mail("ann"), 1)]
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(("limits", "most"), [({}, 1.3), ({"max_attempts": 3}, 1.3), ({"time_limit": 600}, 2.3)])
 def test_finishing_and_taking_share_a_log_entry(d, start, limits, most):

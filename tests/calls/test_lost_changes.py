@@ -287,6 +287,7 @@ def test_a_loop_gets_one_message(d):
     assert len(warnings_of("for key in ('list', 'set', 'dict'): d[key].clear()", d)) == 1
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("key", ["list", "n"])
 def test_only_the_first_reads_are_checked(d, key):

@@ -108,6 +108,7 @@ async def _acquire(d: Dict, odd: Any) -> None:
         await lock.release()
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:watch.None. watches the key None")
 def test_no_argument_stops_a_node_or_spoils_its_log(tmp_path: Path, kind: str) -> None:

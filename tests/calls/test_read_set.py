@@ -32,6 +32,7 @@ READS = {
 }
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
 def test_other_writes_do_not_make_a_transaction_check_its_reads_again(replidict_dict, read):

@@ -65,7 +65,7 @@ def test_json_values_are_written_without_tags() -> None:
 ttls = st.none() | st.floats(0.001, 1e9)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @given(st.dictionaries(keys, st.tuples(values, ttls), max_size=8))
 def test_an_export_gives_back_an_equal_dict(entries: dict[Any, tuple[Any, float | None]]) -> None:
     """Keys and values of all types come back, in the same order and with their ttl."""

@@ -116,6 +116,7 @@ main()
 """
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc to measure the memory in use")
 @pytest.mark.parametrize("words", [["import", "-"], ["set", "k", "--literal"]], ids=["import", "set"])

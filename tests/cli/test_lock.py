@@ -297,7 +297,7 @@ def test_a_daemon_that_is_still_starting(d, tmp_path, monkeypatch):
     wait_until((tmp_path / "started").exists, "the daemon runs")
 
 
-@pytest.mark.further_cases_exhaustive
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("locale", [{}, {"LC_CTYPE": "C"}], ids=["as under cron", "C"])
 @needs_linux("a process's signals and first environment in /proc")
 def test_the_command_inherits_what_the_caller_gave(d, locale):
@@ -433,6 +433,7 @@ def test_a_terminal(d, tmp_path):
 
     terminal, shell_side = pty.openpty()
     settings = environment({"REPLIDICT_NODE": d.status().address, "PS1": "prompt> ", "HISTFILE": "", "TERM": "dumb"})
+    settings["LC_ALL"] = "C"  # bash translates its messages
     settings["PATH"] = f"{os.path.dirname(COMMAND)}:{settings['PATH']}"
     bash = ["setsid", "--ctty", "bash", "--norc", "-i"]
     shell = subprocess.Popen(
@@ -488,7 +489,6 @@ def test_a_terminal(d, tmp_path):
         shell.wait()
 
 
-@pytest.mark.exhaustive
 @needs_linux("/proc, and the program `flock`")
 def test_commands_never_overlap(tmp_path, start):
     """While nodes and contenders are killed, one command runs at a time, and the tokens increase. The commands also

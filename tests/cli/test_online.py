@@ -288,6 +288,7 @@ def test_closed_standard_output(nodes: list[Dict]) -> None:
     assert nodes[0].get(KEY, linearizable=True) == "w"
 
 
+@pytest.mark.exhaustive
 @needs_full_device
 def test_other_standard_streams_that_fail(nodes: list[Dict], tmp_path: Path) -> None:
     """A full disk behind a standard stream, or a closed one, causes no traceback, and the exit status stays right."""

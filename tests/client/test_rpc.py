@@ -90,6 +90,7 @@ def exercise(client: Client, node: Dict, name: str) -> None:
     assert node[name] == 3
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_what_clients_ask_is_done(tmp_path: Path, mode: Mode, certificates: Certificates) -> None:

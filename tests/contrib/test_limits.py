@@ -60,6 +60,7 @@ def test_a_moving_window_outlasts_no_wrong_clock(replidict_dict: Dict, monkeypat
     assert replidict_dict.ttl("limits/moving/alice") <= 601
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_three_nodes_let_in_as_many_as_the_limit(replidict_cluster: Cluster, strategy: str) -> None:
     """Threads and coroutines on three nodes make requests at once, and exactly the allowed number is let in."""

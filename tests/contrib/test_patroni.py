@@ -358,6 +358,7 @@ def test_a_member_that_starts_alone_after_a_crash_is_woken_once_the_majority_is_
 # -- the section ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(
     ("protection", "founding"),
     [("secret", "discover"), ("secret_file", "peers"), ("tls", "peers"), ("tls", "discover")],

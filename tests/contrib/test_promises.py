@@ -34,17 +34,21 @@ from tests.support.command import stdout_of
 from tests.support.internals import copy_of
 from tests.support.wire import SECRET
 
-pytestmark = [
-    pytest.mark.further_cases_exhaustive,
-    pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning"),
-]
+pytestmark = pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
 
 STRATEGIES = ["FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindowCounterRateLimiter"]
 ONCE = RateLimitItemPerYear(1)
 
 
 # At level 5, the dict is attached. A connected one can fail these tests after a slow ping: see `entries.TOLERANCE`.
-@pytest.fixture(params=[("own", 6), ("connected-none", 6), ("attached-none", 5)], ids=str)
+@pytest.fixture(
+    params=[
+        ("own", 6),
+        pytest.param(("connected-none", 6), marks=pytest.mark.exhaustive),
+        pytest.param(("attached-none", 5), marks=pytest.mark.exhaustive),
+    ],
+    ids=str,
+)
 def replidict_dict(tmp_path, request):
     """The promises hold with a copy and without one, and at the level at which deadlines are second keys."""
     kind, level = request.param

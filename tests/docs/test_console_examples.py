@@ -20,10 +20,10 @@ from tests.support.serving import ROOT
 pytestmark = pytest.mark.slow
 
 PAGES = [
-    "docs/reference/command.md",
+    pytest.param("docs/reference/command.md", marks=pytest.mark.exhaustive),
     "docs/reference/http.md",
     "docs/operations/growing.md",
-    "docs/operations/runbook.md",
+    pytest.param("docs/operations/runbook.md", marks=pytest.mark.exhaustive),
 ]
 
 

@@ -94,6 +94,7 @@ def test_what_cannot_be_kept_is_named(tmp_path: Path) -> None:
     assert {"larger than a command", "after"} < set(content(tmp_path / "d"))
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("name", ["nothing", "nothing/below"])
 def test_a_source_that_is_not_there_is_an_error(name: str, tmp_path: Path) -> None:
     """A source that doesn't exist is an error, and neither a source nor a node is created."""

@@ -82,7 +82,6 @@ def output_of(name: str, temporary: Path, *arguments: str, by_path: bool = True,
     return output
 
 
-@pytest.mark.exhaustive
 def test_demo(tmp_path: Path) -> None:
     """After its leader was killed, the cluster has every entry on every node. The demo leaves nothing behind."""
     output = output_of("demo", tmp_path, by_path=False)
@@ -141,7 +140,6 @@ def test_demo_whose_node_dies_fails(tmp_path: Path) -> None:
     assert_nothing_is_left(tmp_path)
 
 
-@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("name", DONE)
 def test_example(name: str, tmp_path: Path) -> None:
     """The example ends with the expected line, apart from log lines about a lost peer, and leaves nothing behind."""

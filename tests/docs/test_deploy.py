@@ -211,6 +211,7 @@ esac
 """
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(
     ("last", "status", "after"),
     [

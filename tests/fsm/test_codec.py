@@ -374,7 +374,7 @@ def test_hostile_extensions(code: int, payload: bytes) -> None:
     decode_hostile(b"\x81" + extension(code, payload) + b"\x01")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @given(values, st.randoms(use_true_random=False))
 @settings(max_examples=200)
 def test_mutated_encodings(value: Any, rng: random.Random) -> None:

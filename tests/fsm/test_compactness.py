@@ -61,6 +61,7 @@ def test_a_snapshot_shares_what_has_not_changed():
     assert new.coordination.leases.expiring[1] is old.coordination.leases.expiring[1]
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("ttl_ms", [None, 10**9])
 def test_the_size_covers_the_memory(ttl_ms):

@@ -273,7 +273,7 @@ OPERATIONS = st.one_of(
 )  # fmt: skip
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @settings(max_examples=200)
 @given(batches=st.lists(st.lists(OPERATIONS, min_size=1, max_size=4), min_size=4, max_size=15))
 def test_counts_are_right_and_a_restart_changes_nothing(batches):

@@ -71,6 +71,7 @@ def both(tmp_path, request):
         yield d, token
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 def test_every_route_inside_and_outside_the_prefixes(both, caplog):
     """Every HTTP route serves what the access token covers, and shows nothing else. Other requests get 403, are logged,

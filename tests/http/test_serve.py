@@ -245,6 +245,7 @@ def test_certificates_are_renewed(tmp_path: Path) -> None:
         assert status(url)["certificate_ends"] == second
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_node_that_still_joins_can_be_stopped(tmp_path: Path, number: signal.Signals) -> None:
     """A node that can't reach the cluster that it should join stops at once on SIGTERM or SIGINT."""

@@ -59,6 +59,7 @@ def test_voter_count_needs_discover(tmp_path):
     assert done.returncode == 2 and "--voter-count goes with --discover" in done.stderr
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("other", ["--bootstrap", "--peer=localhost:2", "--join=localhost:2"])
 def test_discover_excludes_the_other_ways_to_enter(tmp_path, other):
     done = run("serve", "--addr=localhost:1", "--http=:1", "--discover=localhost:2", other, cwd=tmp_path)

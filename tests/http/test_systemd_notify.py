@@ -36,6 +36,7 @@ def test_a_manager_that_is_gone_does_no_harm(
     assert "can't send READY=1" in caplog.text
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @needs_linux("systemd's sockets, with their long or abstract names")
 @pytest.mark.parametrize("abstract", [False, True])

@@ -63,6 +63,7 @@ def count_fallback_warnings(caplog):
     return sum("wait_ready" in message for message in caplog.messages)
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.usefixtures("long_leader_wait")
@@ -94,6 +95,7 @@ def test_aio_open_waits_for_the_first_read(tmp_path):
         assert asyncio.run(read()) == (True, ["ann"])
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "attached", "attached-none"])
 def test_without_a_leader_the_wait_ends(tmp_path, stopped, kind, caplog, monkeypatch):

@@ -126,6 +126,7 @@ def test_an_idle_dict_uploads_nothing(tmp_path, archive, snapshot_retain):
     assert not [name for name in files_in(archive) if name.endswith(".db")]
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["full", "hanging"])
 def test_a_failing_archive_costs_no_write(tmp_path, archive, weather, monkeypatch, caplog, fault):

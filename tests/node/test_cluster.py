@@ -200,6 +200,7 @@ def test_restart_of_all(tmp_path: Path, stack: ExitStack) -> None:
     assert nodes[0].set("after", 1) == revision + 1
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("share", [False, True])
 def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, stack: ExitStack, share: bool) -> None:

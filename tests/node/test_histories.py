@@ -134,6 +134,7 @@ def test_missing_volumes_are_mounted(site: Site, caplog: pytest.LogCaptureFixtur
     site.survives_with("first")
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("have_written", [False, True])
 def test_the_only_old_directory_is_given_up(site: Site, have_written: bool) -> None:
     """Two new founders stand aside for a third with an old disk. As they advise, a new directory for the third is
@@ -165,6 +166,7 @@ def test_the_witness_is_gone_for_good(site: Site) -> None:
     site.survives_with("second")
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(
     ("before", "holder"), [(["ab"], "b"), (["bc", "ac"], "c")], ids=["a second history", "a forked history"]
 )

@@ -504,6 +504,7 @@ def test_a_change_that_runs_out_of_time_gives_its_reason(tmp_path: Path, monkeyp
             alone.remove_peer(addresses[1], timeout=2)
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("which", [0, -1])
 def test_removed_while_it_was_down(tmp_path: Path, stack: ExitStack, which: int) -> None:

@@ -329,6 +329,7 @@ def test_a_short_history_stands_in_for_the_snapshot_of_a_large_dict(tmp_path, mo
         assert sum("extra" not in file.name for file in automatic.files) == 2
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("then", ["the history outgrows its limit", "the disk gets tight", "a tight disk fills up"])
 def test_what_stands_in_for_a_snapshot_outlasts_a_large_mistake(tmp_path, monkeypatch, then):

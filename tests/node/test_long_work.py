@@ -33,6 +33,7 @@ def renew(d):
     wait_until(lambda: d.status().applied_index > before, "they are renewed")
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(
     ("prepare", "act"),
     [

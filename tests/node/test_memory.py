@@ -35,6 +35,7 @@ d.close()
 """
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("room", [24_000_000, 31_000_000, 38_000_000, 45_000_000])
 def test_no_memory_left(tmp_path: Path, room: int) -> None:
     """If a process runs out of memory, calls fail or its node stops, but everything that was acknowledged is intact

@@ -45,6 +45,7 @@ def assert_fails_with(d: Dict, text: str) -> None:
         d.barrier(timeout=0.05)
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("how", [{"secret": SECRET}, {"share": True}], ids=["embedded", "shared"])
 def test_new_peers_are_told_to_join(start: Start, how: dict[str, Any]) -> None:

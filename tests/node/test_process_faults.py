@@ -13,9 +13,10 @@ from tests.support.clusters import free_addresses
 from tests.support.processes import Process, equal_copies, start_all
 from tests.support.storage import small_disk
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.slow
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount a small disk")
 @pytest.mark.parametrize("count", [1, 3], ids=["one node", "three nodes"])
 def test_a_full_disk_still_allows_reads_and_deletes(tmp_path: Path, count: int) -> None:
@@ -49,6 +50,7 @@ def test_a_full_disk_still_allows_reads_and_deletes(tmp_path: Path, count: int) 
         assert equal_copies(nodes) == stored
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount a small disk")
 @pytest.mark.parametrize("how", ["clear", "delete_many", "update"])
 def test_a_short_command_may_change_every_page_of_a_full_disk(

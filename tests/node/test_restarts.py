@@ -146,6 +146,7 @@ os.kill(os.getpid(), 9)
 """
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 def test_the_leases_of_the_previous_process_end_at_once(tmp_path):
     """When a dict is reopened after a kill -9, the dead process's leased keys and locks are gone, and a new job doesn't

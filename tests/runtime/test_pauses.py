@@ -113,6 +113,7 @@ def test_leases_locks_and_jobs_name_the_pause(any_dict, caplog):
     candidate.stop()
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @needs_gil
 @pytest.mark.parametrize("call", ["write", "read", "lease", "lock"])

@@ -182,8 +182,7 @@ class Callers:
         assert self.has_faults or {"transfer", "add_up", "lock", "semaphore", "job", "value", "work"} <= {*self.done}
 
 
-@pytest.mark.slow
-@pytest.mark.further_cases_exhaustive
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_callers_that_misbehave_harm_nobody(seed):
     """While the bodies of transactions, locks and workers hang, raise or are cancelled, no caller gets an undocumented

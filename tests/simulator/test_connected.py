@@ -414,6 +414,7 @@ def test_a_process_does_not_return_to_a_bad_node(monkeypatch, flaw):
         assert process.link.connection is connection and process.copy.failure is None
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("what", ["large write", "change of the members"])
 def test_a_return_waits_for_what_it_would_interrupt(monkeypatch, what):

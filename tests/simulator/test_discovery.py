@@ -10,11 +10,12 @@ from replidict.testing.simulator.loop import Violation
 from tests.simulator.discovery import simulate
 from tests.simulator.mutants.founding import FOUNDING_MUTANTS
 
+pytestmark = pytest.mark.exhaustive
+
 SEEDS = 1000
 """Within this many seeds, each mutant must be detected. Most take fewer than 50."""
 
 
-@pytest.mark.slow
 def test_lists_that_overlap_never_create_two_clusters():
     """Over 200 seeds with faults, nodes whose address lists overlap never create two clusters. `simulate` raises if
     they do, and the assertion checks that the seeds cover the interesting cases.
@@ -23,7 +24,6 @@ def test_lists_that_overlap_never_create_two_clusters():
     assert all(counts[what] for what in ("wiped disks", "duplicated addresses", "seeds with several clusters"))
 
 
-@pytest.mark.exhaustive
 def test_nodes_create_a_cluster_and_lose_no_write():
     """Under faults, nodes with `discover=` create a cluster and lose no acknowledged write. `simulate` raises
     otherwise, and the assertion checks that the seeds cover the interesting cases.
@@ -32,7 +32,6 @@ def test_nodes_create_a_cluster_and_lose_no_write():
     assert all(counts[what] for what in ("created under faults", "wiped disks", "acknowledged writes"))
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", FOUNDING_MUTANTS)
 def test_the_simulator_finds_a_mutant(name, monkeypatch):
     """If one rule for creating a cluster is removed, the simulator finds a violation within `SEEDS` seeds."""

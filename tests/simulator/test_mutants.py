@@ -23,6 +23,7 @@ def test_a_story_ends_well(mutant: Mutant) -> None:
         mutant.scenario(cluster)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mutant", STORIES, ids=lambda mutant: mutant.name)
 def test_a_story_finds_a_mutant(mutant: Mutant) -> None:
     """With the mutant, its scenario violates an invariant."""

@@ -81,8 +81,7 @@ class Shop:
         assert max(self.bodies.values()) > 1 and any(name.startswith("aborted") for name in self.bodies)
 
 
-@pytest.mark.slow
-@pytest.mark.further_cases_exhaustive
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(2))
 def test_each_order_is_done_once_or_fails_after_max_attempts(tmp_path, seed):
     """Each order is fulfilled once, or its job fails after `MAX_ATTEMPTS`, although machines are killed, transactions

@@ -81,6 +81,7 @@ def test_the_printed_command_replays_a_run(capsys: pytest.CaptureFixture[str]) -
     assert capsys.readouterr().out.startswith("\n".join(result.trace))
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_a_quiet_cluster_answers_everything(nodes: int, monkeypatch: pytest.MonkeyPatch) -> None:

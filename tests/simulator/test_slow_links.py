@@ -40,6 +40,7 @@ def test_the_round_trip_follows_the_link(cluster):
     assert leader.node.round_trips().keys() == trips.keys()
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(("fault", "limit"), [("bandwidth", 4000), ("mtu", 1400)])
 def test_a_slow_link_is_remembered_after_its_programs_have_left(cluster, monkeypatch, fault, limit):

@@ -202,6 +202,7 @@ def test_a_damaged_member_is_intact_or_repaired(member: Member, ending: str) -> 
     assert needed == {FILE_NAME, WAL} & files.keys(), "a member can do without its other files"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("ending", ["close", "kill"])
 def test_no_reader_changes_a_damaged_directory(member: Member, ending: str) -> None:
     """`identity_of`, `inspect` and `Archive` change no byte, name or time of the files in a damaged directory. All

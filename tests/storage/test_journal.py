@@ -70,6 +70,7 @@ def test_scattered_writes_change_few_pages(tmp_path):
         assert len(current_wal_bytes(node.wal())) < 40 * FRAME
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "level", "stride"),
@@ -107,8 +108,7 @@ def random_operation(rng):
     return rng.choices(*zip(*weighted, strict=True))[0]
 
 
-@pytest.mark.slow
-@pytest.mark.further_cases_exhaustive
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(8))
 def test_every_reader_sees_the_latest_rows(monkeypatch, seed):
     """After random writes, restarts, snapshots and the scrubber all agree with the state in memory, however much of the
@@ -175,6 +175,7 @@ def in_mid_merge():
         yield root / "crashed", expected
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "finding"),

@@ -213,6 +213,7 @@ def test_a_running_node_finds_a_changed_row(tmp_path: Path, monkeypatch: pytest.
         ReplicatedDict(tmp_path)
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("by_prefix", [False, True])
 def test_what_was_deleted_is_given_back(tmp_path: Path, by_prefix: bool) -> None:

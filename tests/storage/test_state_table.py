@@ -70,6 +70,7 @@ def one() -> Iterator[Rig]:
         yield opened
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "writes", [values_among_counters, long_keys_among_counters, a_small_dict_grows, values_after_a_mass_deletion]

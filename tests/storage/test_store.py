@@ -378,6 +378,7 @@ def test_a_small_dict_is_written_as_a_whole(tmp_path: Path, keys: int, size: int
         assert entries_stored >= entries_written - 1 and entries_written * 5 * size > min(keys * size, GATHER_BYTES)
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("at_once", [1, 20])
 def test_a_write_waits_for_few_large_values(tmp_path: Path, at_once: int) -> None:
@@ -596,7 +597,7 @@ print((most() - before) // 1024)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @needs_linux("the peak memory in /proc")
 def test_an_install_takes_no_memory_for_what_it_replaces(tmp_path: Path) -> None:
     """A snapshot is copied from file to file, because a node that already has one dict in memory may have no room for

@@ -95,6 +95,7 @@ def test_queues_share_one_limit_and_take_turns(node, connection):
     assert counts(node, "a").running + counts(node, "b").running == 3
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(
     ("strategy", "priorities", "order"),
     [
@@ -282,6 +283,7 @@ def test_a_lost_lease_is_a_connection_error_only_with_messages(node, connection)
         receiver.next()
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("loss", ["unnoticed", "noticed", "closed", "cancelled", "outage"])
 def test_a_late_acknowledgement_still_ends_its_task(node, token_url, connection, monkeypatch, loss):
     """An acknowledgement that comes after the worker's lease has ended still removes the task, or a task that blocks

@@ -10,6 +10,7 @@ from replidict import ReplicatedDict, StorageError
 from tests.support.clusters import STEADY, cluster, free_addresses, standing_still, wait_until
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("of_leader", [True, False])
 def test_a_clone_stops_for_good_and_the_cluster_goes_on(tmp_path, of_leader):

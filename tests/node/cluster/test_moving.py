@@ -114,6 +114,7 @@ def test_a_call_that_waits_for_a_leader_means_the_member_that_is_at_the_address_
         assert first.status().leader == c
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["restore", "recover"])
 def test_the_first_node_of_a_restored_or_recovered_cluster_starts_at_any_address(machines, command):

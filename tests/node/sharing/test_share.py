@@ -81,6 +81,7 @@ def test_a_write_that_is_too_large_for_the_node(tmp_path: Path) -> None:
         assert "k" not in d
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_processes_share(tmp_path: Path, method: str) -> None:
     """Processes can share a dict however they were started. If the host leaves, another process becomes the host."""

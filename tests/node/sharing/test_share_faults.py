@@ -277,6 +277,7 @@ def forget_the_log(d: Dict) -> None:
         d["large"] = bytes(2**21)
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("taken_away", [False, True])
 def test_a_lock_that_is_granted_while_its_process_lags(tmp_path: Path, taken_away: bool) -> None:
     """A process requests a lock, and then lags so much that it is sent the state instead of the log. From that state,
