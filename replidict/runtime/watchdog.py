@@ -14,6 +14,8 @@ Rules:
    kept the GIL, and the node's thread had no chance to run.
 3. A single call into SQLite may take long, for instance when a large snapshot is installed. In the storage layer, a
    thread that uses the processor is therefore not stuck.
+4. Outside Linux, only the whole process's use of the processor is known, so a busy program hides a hanging disk. But a
+   thread that is stuck there stays so until it moves. Otherwise the work of a health check would end the report.
 """
 
 from __future__ import annotations
@@ -135,8 +137,9 @@ class Watchdog:
         previous = self._last_sample
         sample = self._sample()
         self._last_sample = sample
+        was_reported = self._log_at > self._limit
         # A thread that can't be sampled gets the benefit of the doubt.
-        if sample is None or (previous is not None and _has_progressed(previous, sample, elapsed)):
+        if sample is None or (previous is not None and _has_progressed(previous, sample, elapsed, was_reported)):
             self._note_progress(LOOK_AFTER, sample)
             return None
         if self._stalled_for < self._limit:
@@ -164,9 +167,11 @@ class Watchdog:
         self._log_at = self._limit
 
 
-def _has_progressed(before: Sample, after: Sample, elapsed: float) -> bool:
+def _has_progressed(before: Sample, after: Sample, elapsed: float, was_reported: bool) -> bool:
     if before.place != after.place:
         return True
+    if was_reported and sys.platform != "linux":
+        return False
     thread_cpu = after.thread_time - before.thread_time
     process_cpu = after.process_time - before.process_time
     # A thread that shares the GIL with busy ones gets very little time, but one that waits for a disk gets none.

@@ -4,6 +4,7 @@ import os
 import signal
 import sys
 import threading
+from types import SimpleNamespace
 
 import pytest
 from starlette.testclient import TestClient
@@ -61,6 +62,18 @@ def test_what_counts_as_stuck(situation, verdict):
         stuck = watchdog.check(check * given["turns"], now)
         verdicts.append(stuck and stuck.on)
     assert verdicts == [None] * 10 + [verdict] * 30
+
+
+@pytest.mark.parametrize(("platform", "stays_stuck"), [("linux", False), ("darwin", True)])
+def test_only_its_own_work_ends_the_report_of_a_stuck_thread(monkeypatch, platform, stays_stuck):
+    """Outside Linux, the processor time is that of the whole process, and may be that of a health check."""
+    monkeypatch.setattr("replidict.runtime.watchdog.sys", SimpleNamespace(platform=platform))
+    used = 0.0
+    watchdog = Watchdog("node", 5.0, lambda: Sample("commit", "f", True, used, used), 0.0)
+    verdicts = [watchdog.check(0, check * INTERVAL) for check in range(20)]
+    assert verdicts[-1].on == "disk"
+    used += 0.1
+    assert (watchdog.check(0, 20 * INTERVAL) is not None) == stays_stuck
 
 
 def test_a_hanging_disk_is_reported_until_it_responds(tmp_path, caplog, quick_watchdog):
