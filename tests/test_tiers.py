@@ -53,13 +53,20 @@ def run_pytest(tmp_path):
         ([], ["test_quick"]),
         (["-m", "slow and not exhaustive"], ["test_slow[1]"]),
         (["tests/test_it.py"], ["test_quick", "test_slow[1]", "test_slow[2]"]),
-        (["--last-failed"], ["test_quick", "test_slow[1]", "test_slow[2]"]),
+        (["--last-failed"], ["test_quick"]),
     ],
 )
 def test_the_command_selects_the_tier(run_pytest, arguments, expected):
-    """Plain pytest runs the quick tests, a mark selects a tier, and a path or `--last-failed` looks in all tiers."""
+    """Plain pytest runs the quick tests, a mark selects a tier, and a path selects all of its tests."""
     lines = run_pytest(TIERS, "--collect-only", *arguments).splitlines()
     assert [line.partition("::")[2] for line in lines if "::" in line] == expected
+
+
+def test_a_failed_slow_test_can_be_repeated(run_pytest):
+    """`--last-failed` finds a test in any tier."""
+    failing = TIERS.replace("(case): ...", "(case): assert case == 2")
+    run_pytest(failing, "-m", "slow")
+    assert "1 failed" in run_pytest(failing, "--last-failed")
 
 
 @pytest.mark.parametrize("package", ["hypothesis", "diskcache"])

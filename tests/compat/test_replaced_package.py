@@ -69,7 +69,7 @@ def test_a_program_that_is_too_old_for_the_new_node_is_told_so(release, tmp_path
 
 
 @pytest.mark.further_cases_exhaustive
-@pytest.mark.parametrize("release", [old_release.PREVIOUS, "0.8.0", "0.7.0"])
+@pytest.mark.parametrize("release", ["0.9.0", "0.8.0", "0.7.0"])
 def test_a_program_goes_on_after_a_rollback(release, tmp_path):
     """If an earlier release is installed while a program of this one runs, the program keeps working, and its next node
     process runs the earlier release."""

@@ -26,7 +26,7 @@ def test_writes_survive_a_kill_of_the_leader(tmp_path: Path) -> None:
         assert equal_copies(nodes) == {f"k{number}": number for number in range(11)}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_kills_under_load(tmp_path: Path) -> None:
     """One node, the leader, two nodes and all nodes are killed while every node takes writes. Each acknowledged write
     is on every node exactly once, the nodes are equal, and the histories are linearizable

@@ -24,6 +24,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--effort", type=int, default=1, help="multiply the seeds, repetitions and faults of random tests")
 
 
+@pytest.hookimpl(trylast=True)  # after the cache is set up
 def pytest_configure(config: pytest.Config) -> None:
     """Select the quick tier, unless the user has chosen tests by their path, their marks or their last failure."""
     global EFFORT
@@ -31,7 +32,8 @@ def pytest_configure(config: pytest.Config) -> None:
     if EFFORT < 1:
         raise pytest.UsageError("--effort must be at least 1")
     has_path = config.option.file_or_dir or TESTS in config.invocation_params.dir.parents
-    if not (has_path or config.option.markexpr or config.getoption("lf", False)):
+    repeats_failures = config.getoption("lf", False) and config.cache.get("cache/lastfailed", {})
+    if not (has_path or config.option.markexpr or repeats_failures):
         config.option.markexpr = QUICK_TIER
 
 

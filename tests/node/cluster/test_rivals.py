@@ -137,10 +137,17 @@ def test_one_copy_of_a_restored_directory_opens(machines, monkeypatch):
         machines.restored.add(number)
     both = threading.Barrier(2, timeout=60)
     check = RivalCheck.run
+    checked = set()
 
     def check_together(self):
-        both.wait()
-        check(self)
+        """Neither node answers during the other's first check, and both do during the second."""
+        if self in checked:
+            both.wait()
+            check(self)
+        else:
+            checked.add(self)
+            check(self)
+            both.wait()
 
     monkeypatch.setattr(RivalCheck, "run", check_together)
     with ThreadPoolExecutor() as pool:
