@@ -36,19 +36,30 @@ SCOPE = [
     "raft/replication.py", "raft/elections.py", "raft/read_index.py", "raft/outbox.py", "raft/install_snapshot.py",
     "raft/reconfiguration.py", "raft/configurations.py", "raft/state.py", "raft/peer.py", "raft/engine.py",
     "storage/store.py", "storage/log.py", "storage/member_record.py", "local_copy/proposals.py", "local_copy/reads.py",
+    "fsm/locks.py", "fsm/leases.py", "fsm/clock.py", "fsm/coordination.py", "fsm/queues.py", "fsm/queue_operations.py",
+    "fsm/transactions.py", "fsm/access/guard.py", "local_copy/locks.py", "local_copy/leases.py",
+    "local_copy/watch_history.py", "calls/read_set.py", "client/partial_copy.py", "node/serving/pending_queries.py",
+    "storage/archive/replay.py",
 ]  # fmt: skip
 
+ALL_TIERS = ["tests/raft", "tests/local_copy", "tests/storage", "tests/simulator"]
+"""The folders whose slow and exhaustive tests run, too. Of the other folders, only the quick tests run."""
+
 TESTS = [
-    "tests/raft", "tests/local_copy", "tests/storage", "tests/simulator",
+    *ALL_TIERS, "tests/fsm", "tests/calls", "tests/client", "tests/node", "tests/api", "tests/aio", "tests/testing",
     # These take long, wait for real time, or have mutants of their own.
-    "--ignore=tests/storage/archive", "--ignore=tests/local_copy/test_first_reads.py",
+    "--ignore=tests/local_copy/test_first_reads.py",
     "--ignore=tests/simulator/test_histories.py", "--ignore=tests/simulator/test_discovery.py",
     "-k", "not finds_a_mutant and not mutant_is_found and not is_needed and not no_seed_breaks",
 ]  # fmt: skip
 
 STATE = PACKAGE.parent / ".mutation"
 SURVIVORS = Path(__file__).with_name("survivors.toml")
-REASONS = tomllib.loads(SURVIVORS.read_text())
+EXPLAINED = {
+    place: {*reasons.pop("message_or_cost", ()), *reasons}
+    for place, reasons in tomllib.loads(SURVIVORS.read_text()).items()
+}
+"""The names of each function's harmless mutants."""
 
 _task: Callable[[int], object]
 
@@ -83,7 +94,12 @@ class State(dict):
 
 
 def is_explained(mutant: Mutant) -> bool:
-    return not {mutant.name, "*"}.isdisjoint(REASONS.get(mutant.place, ()))
+    return not {mutant.name, "*"}.isdisjoint(EXPLAINED.get(mutant.place, ()))
+
+
+def is_selected(test: pytest.Item) -> bool:
+    is_quick = not (test.get_closest_marker("slow") or test.get_closest_marker("exhaustive"))
+    return is_quick or test.location[0].rpartition("/")[0] in ALL_TIERS
 
 
 class MutationRun:
@@ -99,7 +115,7 @@ class MutationRun:
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
         if session.testsfailed:
             raise session.Interrupted("some tests can't be imported")
-        self.tests = {test.nodeid: test for test in session.items}
+        self.tests = {test.nodeid: test for test in session.items if is_selected(test)}
         for name in SCOPE:
             importlib.import_module("replidict." + name.removesuffix(".py").replace("/", "."))
         objects = gc.get_objects()
@@ -177,8 +193,8 @@ class MutationRun:
                 line = mutant.change.probed.lineno
                 print(f"{mutant.name}  # line {line}: {verdict}, {len(passed)} of {len(candidates)} tests")
         needed = {(mutant.place, name) for mutant in uncaught for name in (mutant.name, "*")}
-        for place, reasons in REASONS.items():
-            for name in reasons:
+        for place, names in EXPLAINED.items():
+            for name in sorted(names):
                 if place.startswith(source.name) and (place, name) not in needed:
                     print(f"Caught or gone, so remove it from {SURVIVORS.name}: {place}: {name}")
         total = len(source.mutants)

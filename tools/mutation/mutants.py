@@ -17,6 +17,11 @@ from types import CodeType, FunctionType
 PACKAGE = Path(__file__).parents[2] / "replidict"
 OTHER_EDGE = {ast.Lt: ast.LtE, ast.LtE: ast.Lt, ast.Gt: ast.GtE, ast.GtE: ast.Gt}
 LOGGING = re.compile(r"[\w.]*\.(debug|info|warning|warn|error|exception)\(")
+NO_WRAPPER = re.compile(
+    r"(.*\.)?(_?[A-Z]\w*|_?(is|has)_\w+|cls|bool|int|str|len|sum|type|isinstance|range|enumerate|zip|map|iter|next"
+    r"|partial|cast|suppress|get|pop|setdefault|startswith|bisect_\w+|execute)"
+)
+"""Classes, predicates and common functions whose result is nothing like their argument."""
 
 
 @dataclass(frozen=True)
@@ -72,6 +77,10 @@ def changes(node: ast.AST) -> Iterator[Change]:
         case ast.Call(ast.Name("min" | "max" as function), [_, _] as arguments):
             for argument in arguments:
                 yield Change(f"{function} is {quoted(argument)}", argument, node)
+        case ast.Call(function, arguments) if not NO_WRAPPER.fullmatch(ast.unparse(function)):
+            for argument in arguments:
+                if not isinstance(argument, ast.Constant | ast.JoinedStr | ast.Starred | ast.GeneratorExp | ast.Lambda):
+                    yield Change(f"{quoted(function)} is {quoted(argument)}", argument, node)
         case ast.Assign([ast.Name() | ast.Tuple()]) | ast.AugAssign(ast.Name()):
             pass  # without a local variable, most functions only crash
         case ast.Assign() | ast.AugAssign() | ast.Delete() | ast.Expr(ast.Call()):
@@ -79,12 +88,15 @@ def changes(node: ast.AST) -> Iterator[Change]:
 
 
 def nodes_with_effect(node: ast.AST) -> Iterator[ast.AST]:
-    """Walk a tree, without its assertions and log messages."""
+    """Walk a tree, without its assertions, log messages and f-strings."""
     is_logging = isinstance(node, ast.Expr) and LOGGING.match(ast.unparse(node))
-    if not is_logging and not isinstance(node, ast.Assert):
-        yield node
-        for child in ast.iter_child_nodes(node):
-            yield from nodes_with_effect(child)
+    if is_logging or isinstance(node, ast.Assert | ast.JoinedStr):
+        return
+    yield node
+    if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
+        node = node.value  # to replace this call is the same as to delete the statement
+    for child in ast.iter_child_nodes(node):
+        yield from nodes_with_effect(child)
 
 
 @dataclass(frozen=True, eq=False)
@@ -102,6 +114,10 @@ class Mutant:
     @cached_property
     def place(self) -> str:
         return f"{self.source.name}:{self.function}"
+
+    @cached_property
+    def function_key(self) -> int:
+        return zlib.crc32(self.place.encode())
 
     @cached_property
     def key(self) -> int:
@@ -146,6 +162,11 @@ class Source:
                     return ast.copy_location(mutant.change.replacement, node)
                 return self.generic_visit(node)
 
+        # Compiling the other functions would take longer than most tests.
+        for function, tree in self._functions():
+            if function != mutant.function:
+                tree.body = [ast.Pass()]
+        self._loaded = [each for each in self._loaded if each.__code__.co_qualname == mutant.function]
         self._load(Replace().visit(self._tree))
 
     def add_probes(self) -> None:

@@ -7,9 +7,12 @@ import os
 import signal
 import tempfile
 import time
+from array import array
+from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from pathlib import PurePath
 
 import pytest
 from _pytest.runner import runtestprotocol
@@ -20,16 +23,27 @@ LONGEST_TEST = 5.0
 """Tests that take more seconds of CPU time are left out."""
 
 
+class Keys:
+    """A compact set of checksums. Ordinary sets would take hundreds of megabytes, which slows every fork."""
+
+    def __init__(self, keys: Iterable[int]) -> None:
+        self._keys = array("I", sorted(set(keys)))
+
+    def __contains__(self, key: int) -> bool:
+        position = bisect_left(self._keys, key)
+        return position < len(self._keys) and self._keys[position] == key
+
+
 @dataclass
 class Reach:
     """The cost of a test, the functions that it runs, and the keys of their mutants that make no difference to it."""
 
     seconds: float
-    functions: frozenset[str]
-    indifferent: frozenset[int]
+    functions: Keys
+    indifferent: Keys
 
     def may_catch(self, mutant: Mutant) -> bool:
-        return mutant.place in self.functions and mutant.key not in self.indifferent
+        return mutant.function_key in self.functions and mutant.key not in self.indifferent
 
 
 @dataclass
@@ -83,11 +97,12 @@ def survey(test: pytest.Item, mutants: list[Mutant]) -> Reach:
         run_or_exit(test, LONGEST_TEST)
         seconds = time.process_time() + os.times().children_user
         near = [mutant for mutant in mutants if has_run(mutant)]
-        yield seconds, [each.place for each in near], [each.key for each in near if not would_have_mattered(each)]
+        indifferent = [each.key for each in near if not would_have_mattered(each)]
+        yield seconds, [each.function_key for each in near], indifferent
 
     yielded, has_passed = in_child(work)
     seconds, functions, indifferent = yielded[0] if has_passed else (0.0, (), ())
-    return Reach(seconds, frozenset(functions), frozenset(indifferent))
+    return Reach(seconds, Keys(functions), Keys(indifferent))
 
 
 def attempt(mutant: Mutant, tests: list[tuple[pytest.Item, Reach]], seconds: float) -> Result:
@@ -120,10 +135,19 @@ def attempt(mutant: Mutant, tests: list[tuple[pytest.Item, Reach]], seconds: flo
 
 
 def best_first(mutant: Mutant, reaches: dict[str, Reach], catches: Counter[tuple[str, str]]) -> list[str]:
-    """Return the tests that may catch a mutant. Cheap ones come first, and those that have caught its neighbours."""
+    """Return the tests that may catch a mutant.
+
+    Cheap ones come first, those that have caught its neighbours, and those that are named after its file. Each further
+    case of a test counts for less.
+    """
+    subject = PurePath(mutant.source.name).stem.partition("_")[0].removesuffix("s")
+    cases = Counter[str]()
 
     def cost(test: str) -> float:
-        odds = 1 + catches[mutant.source.name, test] + 20 * catches[mutant.place, test]
+        function = test.partition("[")[0]
+        cases[function] += 1
+        odds = (1 if subject in function else 0.2) / cases[function]
+        odds += catches[mutant.source.name, test] + 20 * catches[mutant.place, test]
         return reaches[test].seconds / odds
 
     return sorted((test for test, reach in reaches.items() if reach.may_catch(mutant)), key=cost)

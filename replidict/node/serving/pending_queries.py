@@ -73,7 +73,7 @@ class PendingQueries:
         query = decode_query(message.query)
         if len(self._reads) + len(self._quick_queries) + len(self._scans) + len(self.answers) >= PENDING_MAX:
             raise WireError("protocol", f"it sends over {PENDING_MAX:,} queries without waiting for the answers")
-        if not message.linearizable or self._is_current():
+        if not self._needs_confirmation(message):
             self._queue(number, query)
             return
 
@@ -95,8 +95,7 @@ class PendingQueries:
 
     def look_up(self, message: msg.AskQuery) -> fx.Answer | None:
         """Answer a read of one key that need not wait. Returns None for any other query, and for one that fails."""
-        # A long query may be slow, and a linearizable one must wait unless this node is known to be current.
-        if len(message.query) > LOOKUP_BYTES or (message.linearizable and not self._is_current()):
+        if len(message.query) > LOOKUP_BYTES or self._needs_confirmation(message):
             return None
         query = decode_query(message.query)
         if type(query) is not Find or len(query.keys) != 1 or query.expected is not None:
@@ -104,10 +103,12 @@ class PendingQueries:
         answer = self._answer(message.number, query)
         return answer if answer.error is None else None
 
-    def _is_current(self) -> bool:
-        """Whether a linearizable read can be answered without asking the other members."""
+    def _needs_confirmation(self, message: msg.AskQuery) -> bool:
+        """Whether a query is linearizable, and can't be answered without asking the other members."""
+        if not message.linearizable:
+            return False
         node = self._node
-        return node.failure is None and node.read_only is None and is_current(node)
+        return node.failure is not None or node.read_only is not None or not is_current(node)
 
     def cancel(self, number: int) -> None:
         """Forget a query, if there is one with this number."""
