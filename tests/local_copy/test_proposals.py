@@ -32,6 +32,7 @@ from replidict.fsm.outcomes import BatchApplied, Refusal
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import DEFAULT_CODEC, LARGE, decode, encode, encode_key
 from replidict.local_copy import proposals
+from replidict.local_copy.calls import submit_read
 from replidict.local_copy.congestion import SAMPLES, SMALL_BYTES
 from replidict.local_copy.proposals import (
     LARGE_RESULT,
@@ -44,6 +45,7 @@ from replidict.local_copy.proposals import (
     refusal_in,
     result_of,
 )
+from replidict.local_copy.reads import Read
 from replidict.local_copy.statistics import Statistics
 from replidict.options import Options
 from replidict.runtime.threads import Latch
@@ -695,6 +697,27 @@ def test_a_write_that_was_sent_cannot_be_taken_back(p: Process) -> None:
     assert p.proposals.doubt is not p.proposals.settled
     p.commit(*commands)
     assert p.content == {"counter": 1}
+
+
+def test_a_read_waits_for_a_write_that_was_given_up_during_an_earlier_read(p: Process) -> None:
+    """A linearizable read only settles the writes that were given up before it. The next read waits for the others."""
+    copy = SimpleNamespace(proposals=p.proposals, reads=Mock())
+    first_read, second_read = Read(Mock()), Read(Mock())
+    (first_write,), commands = p.send_batches(1)
+    p.proposals.give_up(first_write)
+    submit_read(copy, first_read, 10)
+    commands += p.step()
+    second_write, _ = p.count(), p.count()
+    later_commands = p.step()
+    assert not p.proposals.give_up(second_write), "it has been sent"
+
+    p.commit(*commands)
+    submit_read(copy, second_read, 10)
+    copy.reads.submit.assert_called_once_with(first_read)
+
+    p.commit(*later_commands)
+    p.settle()
+    copy.reads.submit.assert_called_with(second_read)
 
 
 @pytest.mark.parametrize("original_is_first", [False, True])

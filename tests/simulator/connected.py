@@ -19,15 +19,18 @@ from collections.abc import Callable
 from functools import partial
 from itertools import count
 from math import inf
+from types import EllipsisType
 from typing import Any
 
 from replidict.client.network_link import NetworkLink
 from replidict.client.partial_copy import PartialCopy
 from replidict.client.remote_copy import RemoteCopy
 from replidict.errors import AccessDenied, ReplidictError, StorageError
-from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.fsm.values.codec import DEFAULT_CODEC, encode_key
 from replidict.local_copy.locks import HELD, LockSpec
+from replidict.local_copy.reads import QueryRead
 from replidict.local_copy.watch_history import History
+from replidict.messages.queries import Find
 from replidict.node.admin import ClusterAdmin
 from replidict.node.serving.connected_processes import ConnectedProcesses
 from replidict.options import FRAME_MAX, Options
@@ -228,10 +231,12 @@ class ConnectedProcess:
     """
 
     incarnation = 1
+    default_copy: tuple[str, ...] | None = None
+    """What a process copies if its scenario doesn't say. The fixture `any_copy` changes this."""
 
     def __init__(
         self, listeners: Listeners, name: str, addresses: list[str], *, rate: float = 1.0,
-        copy: tuple[str, ...] | None = None, token_id: str | None = None,
+        copy: tuple[str, ...] | EllipsisType | None = ..., token_id: str | None = None,
     ) -> None:  # fmt: skip
         """`copy` has the prefixes to copy, or None for all keys."""
         self.name = name
@@ -258,6 +263,8 @@ class ConnectedProcess:
             rng=self.rng,
             timeout=10.0,
         )
+        if copy is ...:
+            copy = self.default_copy
         kind = RemoteCopy if copy is None else partial(PartialCopy, prefixes=copy)
         self.copy = kind(DEFAULT_CODEC, Options(), self._wake, link)
         self._token_id = token_id
@@ -360,6 +367,17 @@ def connected(listeners, address, name="client", **how):
     process = ConnectedProcess(listeners, name, [address], **how)
     until(listeners.world, lambda: process.copy.is_readable, "it has its copy")
     return process
+
+
+def finds(process, key):
+    """Whether a plain read finds a key. If the process doesn't copy it, this waits for the node's answer."""
+    copy = process.copy
+    if copy.prefixes is None or key.startswith(copy.prefixes):
+        return copy.machine.find(key) is not None
+    read = QueryRead(lambda: None, Find([encode_key(key)]))
+    copy.reads.submit(read)
+    until(process.cluster, lambda: read.answered, "its read is answered")
+    return bool(read.take().rows)
 
 
 def wait(cluster, seconds):

@@ -15,7 +15,7 @@ def a_given_node_fails(cluster: Cluster) -> None:
     """Its processes go to the other given node, and not to the third member."""
     listeners, first, follower = start_with_listeners(cluster)
     given = [first.address, follower.address]
-    processes = [ConnectedProcess(listeners, f"c{number}", given, copy=()) for number in range(12)]
+    processes = [ConnectedProcess(listeners, f"c{number}", given) for number in range(12)]
     wait(cluster, 2.0)
     follower.crash()
     wait(cluster, 1.0)
@@ -27,7 +27,7 @@ def all_given_nodes_are_cut_off(cluster: Cluster) -> None:
     """They accept the process, but have no leader. It finds the majority, and stays there."""
     listeners, first, _ = start_with_listeners(cluster)
     given = [address for address in cluster.machines if address != first.address][:2]
-    process = ConnectedProcess(listeners, "client", given, copy=())
+    process = ConnectedProcess(listeners, "client", given)
     wait(cluster, 2.0)
     for address in given:
         cluster.network.block(both_ways(address, cluster.machines))

@@ -14,7 +14,7 @@ from replidict.local_copy.proposals import Write
 from replidict.local_copy.reads import Read
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
-from tests.simulator.connected import ConnectedProcess, Listeners, both_ways, connected, hold_lock, wait
+from tests.simulator.connected import ConnectedProcess, Listeners, both_ways, connected, finds, hold_lock, wait
 from tests.simulator.scenarios import put, until, wait_for_leader
 
 RATE = 20_000.0
@@ -63,9 +63,9 @@ def new_processes_avoid_old_copies(cluster: Cluster) -> None:
         put(first, len(key), "x" * LARGE, key)
         wait(cluster, 3.0)
         for number, addresses in enumerate([[odd.address], *[list(cluster.machines)] * 3]):
-            copy = ConnectedProcess(listeners, f"{key} {number}", addresses).copy
-            until(cluster, lambda copy=copy: copy.is_readable, "it has its copy")
-            if copy.machine.find(key) is None:
+            process = ConnectedProcess(listeners, f"{key} {number}", addresses)
+            until(cluster, lambda copy=process.copy: copy.is_readable, "it has its copy")
+            if not finds(process, key):
                 raise Violation("current copy", f"a new process shows the copy of a node that is {key}")
 
 
@@ -76,7 +76,9 @@ def a_process_leaves_a_node_that_falls_behind(cluster: Cluster) -> None:
     request = hold_lock(cluster, process)
     _slow_down(cluster, slow.address)
     put(first, 1, "x" * LARGE, "news")
-    until(cluster, lambda: process.copy.machine.find("news") is not None, "it has the news", 5.0)
+    wait(cluster, 5.0)
+    if not finds(process, "news"):
+        raise Violation("current copy", "a process stays with a node that is far behind")
     write = put_through(process, "progress")
     until(cluster, lambda: write.answered, "its write is answered", 1.0)
     wait(cluster, 10.0)

@@ -15,19 +15,19 @@ from tests.simulator.scenarios import until, wait_for_leader
 TTL = 10.0
 
 
-def _warmed_up(cluster: Cluster, copy: tuple[str, ...] | None) -> ConnectedProcess:
+def _warmed_up(cluster: Cluster) -> ConnectedProcess:
     """Return a process that has a session, and an idle lease for locks."""
     listeners, first, _ = start_with_listeners(cluster)
-    process = connected(listeners, first.address, copy=copy)
+    process = connected(listeners, first.address)
     release = process.copy.locks.release(hold_lock(cluster, process), lambda: None)
     until(cluster, lambda: release.answered, "it has released the lock")
     return process
 
 
-def _original_and_snapshot(cluster: Cluster, copy: tuple[str, ...] | None = ()):
+def _original_and_snapshot(cluster: Cluster):
     """Two worlds with the same seed have equal processes. The second stands still until it is restored."""
     with twin_of(cluster) as other:
-        return _warmed_up(cluster, copy), _warmed_up(other, copy)
+        return _warmed_up(cluster), _warmed_up(other)
 
 
 def _lock(cluster: Cluster, process: ConnectedProcess, name: str, ttl: float = TTL):
@@ -38,8 +38,8 @@ def _lock(cluster: Cluster, process: ConnectedProcess, name: str, ttl: float = T
     return request
 
 
-def _both_write(cluster: Cluster, copy: tuple[str, ...] | None, *, after: float, is_reset: bool) -> None:
-    original, twin = _original_and_snapshot(cluster, copy)
+def _both_write(cluster: Cluster, *, after: float, is_reset: bool) -> None:
+    original, twin = _original_and_snapshot(cluster)
     put_through(original, "original")
     wait(cluster, after)
     twin.restore_in(original.listeners, is_reset=is_reset)
@@ -55,18 +55,18 @@ def _both_write(cluster: Cluster, copy: tuple[str, ...] | None, *, after: float,
 
 def a_twin_finds_its_connection_reset(cluster: Cluster) -> None:
     """It is restored at once, so the clocks show nothing."""
-    _both_write(cluster, (), after=0.5, is_reset=True)
+    _both_write(cluster, after=0.5, is_reset=True)
 
 
 def a_twin_finds_a_gap_in_the_wall_clock(cluster: Cluster) -> None:
     """Its connection is only silent, and its monotonic clock has stood still."""
-    _both_write(cluster, None, after=5.0, is_reset=False)
+    _both_write(cluster, after=5.0, is_reset=False)
 
 
 def a_write_is_in_flight_when_an_era_ends(cluster: Cluster) -> None:
     """It is applied once, and before the next write. The old session is closed."""
     listeners, first, follower = start_with_listeners(cluster)
-    process = connected(listeners, follower.address, copy=())
+    process = connected(listeners, follower.address)
     one = encode(1)
     writes = [Write(cmd.Increment(encode_key("n"), one, encode(0)), 16, lambda: None) for _ in range(3)]
     process.copy.proposals.submit(writes[0])
@@ -104,7 +104,7 @@ def a_twin_has_no_use_for_an_old_lease(cluster: Cluster) -> None:
     """The original has a lock on that lease. It runs out for one twin, and another twin is closed."""
     original, idle = _original_and_snapshot(cluster)
     with twin_of(cluster) as other:
-        closed = _warmed_up(other, ())
+        closed = _warmed_up(other)
     lock = _lock(cluster, original, "original")
     for twin in (idle, closed):
         twin.restore_in(original.listeners, is_reset=True)

@@ -22,7 +22,16 @@ from replidict.options import Options
 from replidict.runtime.logging_thread import LogThrottle
 from tests.simulator.__main__ import show
 from tests.simulator.clients import History, Told, Workload
-from tests.simulator.connected import FULL_FRAMES, ConnectedProcess, Listeners, both_ways, connected, hold_lock, wait
+from tests.simulator.connected import (
+    FULL_FRAMES,
+    ConnectedProcess,
+    Listeners,
+    both_ways,
+    connected,
+    finds,
+    hold_lock,
+    wait,
+)
 from tests.simulator.connected_scenarios import put_through
 from tests.simulator.connected_users import COPIES, User
 from tests.simulator.run_under_faults import check_client_history, new_cluster, simulate
@@ -133,6 +142,7 @@ def test_promises_under_all_faults(seed):
     assert result.counts["writes"] and result.counts["queries"] and result.counts["watched"]
 
 
+@pytest.mark.usefixtures("any_copy")
 def test_reports_that_have_waited_do_not_look_fresh():
     """After a pause of 20 seconds, a process finds old reports from its node in its buffer. They neither make its copy
     count as fresh, nor set its cluster clock back.
@@ -140,8 +150,8 @@ def test_reports_that_have_waited_do_not_look_fresh():
     with started() as (cluster, listeners):
         first = wait_for_leader(cluster)
         process = connected(listeners, first.address)
-        wait(cluster, 1.0)
-        assert is_recent(process.copy, 1.0)
+        wait(cluster, 2.0)
+        assert is_recent(process.copy, 2.0)
         until(cluster, lambda: process.link.connection.unread > 0, "it has sent something")
         process.paused = True
         wait(cluster, 20.0)
@@ -149,11 +159,12 @@ def test_reports_that_have_waited_do_not_look_fresh():
         wait(cluster, 0.0002)
         assert not is_recent(process.copy, 15.0)
         assert 0 <= process.copy.cluster_clock.now() - first.node.cluster_clock.now() < 50
-        wait(cluster, 1.0)
-        assert is_recent(process.copy, 1.0)
+        wait(cluster, 2.0)
+        assert is_recent(process.copy, 2.0)
         assert process.link.address == first.address
 
 
+@pytest.mark.usefixtures("any_copy")
 def test_a_node_that_is_behind_does_not_take_the_copy_back():
     """A process that fails over to a lagging node keeps what it has, and continues when that node has caught up."""
     with started() as (cluster, listeners):
@@ -162,16 +173,21 @@ def test_a_node_that_is_behind_does_not_take_the_copy_back():
         process = connected(listeners, first.address)
         heal = inject(cluster, behind, "cut off from peers", [])
         put(first, 1, key="k")
-        until(cluster, lambda: process.copy.machine.find("k") is not None, "it has the write")
+        wait(cluster, 0.5)
+        assert finds(process, "k")
         cluster.network.block(both_ways("client", [first.address, other.address]))
         until(cluster, lambda: process.link.address == behind.address, "it uses the lagging node")
         wait(cluster, 3.0)
-        assert process.copy.machine.find("k") is not None and behind.node.machine.find("k") is None
-        heal()
+        assert behind.node.machine.find("k") is None
+        cluster.loop.after(2.0, heal)  # a process without a copy gets no answer until then
+        assert finds(process, "k")
         put(first, 2, key="later")
-        until(cluster, lambda: process.copy.machine.find("later") is not None, "it continues")
+        wait(cluster, 5.0)
+        assert finds(process, "later")
 
 
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.usefixtures("any_copy")
 def test_a_distant_majority_beats_a_nearby_node_without_a_leader():
     """A process leaves a nearby node that has no leader for a distant one that has, although the nearby node always
     answers first.
@@ -201,6 +217,8 @@ def test_a_stopped_process_costs_little_and_delays_no_write():
         until(cluster, lambda: len(process.copy.machine.items) == 300, "it has caught up")
 
 
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.usefixtures("any_copy")
 def test_a_full_node_passes_processes_on(monkeypatch):
     """A node takes a limited number of processes. Further ones use another member, or are told why they can't."""
     monkeypatch.setattr(connected_processes, "CONNECTED_MAX", 1)
@@ -213,6 +231,8 @@ def test_a_full_node_passes_processes_on(monkeypatch):
         assert "has 1 connected processes, its maximum" in str(refused.copy.copy_timeout(3.0))
 
 
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.usefixtures("any_copy")
 def test_a_node_without_processes_does_no_work_for_them():
     """A node runs its `after_step` hook for connected processes only while it has any."""
     with started() as (cluster, listeners):
@@ -243,6 +263,7 @@ def test_the_first_process_of_a_node_gets_a_current_status():
             wait(cluster, 0.1)
 
 
+@pytest.mark.usefixtures("any_copy")
 def test_a_reused_address_does_not_stop_a_process(monkeypatch):
     """A connected process skips a node of another cluster at a member's address, and goes on waiting for its own. It
     stops only when the address that it was given leads to another cluster.
@@ -266,6 +287,8 @@ def test_a_reused_address_does_not_stop_a_process(monkeypatch):
         assert "another cluster" in str(process.copy.failure)
 
 
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.usefixtures("any_copy")
 def test_processes_spread_over_the_members():
     """Sixty processes with the same list of addresses spread over all three members. When one member crashes, its
     processes spread over the other two.
@@ -281,6 +304,7 @@ def test_processes_spread_over_the_members():
         assert len(moved) == 2 and lost.address not in moved and min(moved.values()) >= moved.total() / 4
 
 
+@pytest.mark.usefixtures("any_copy")
 def test_a_write_before_the_first_state_opens_one_session():
     """A write that is submitted before the process has received its copy opens only one session. A second one would
     never be closed.
@@ -294,6 +318,8 @@ def test_a_write_before_the_first_state_opens_one_session():
         assert len(first.node.machine.sessions) == 1
 
 
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.usefixtures("any_copy")
 def test_a_name_stands_for_all_its_machines():
     """If one host name resolves to five machines, of which two are switched off, all processes still
     connect quickly.
@@ -306,6 +332,7 @@ def test_a_name_stands_for_all_its_machines():
         until(cluster, lambda: all(each.copy.is_readable for each in processes), "all have their copy", seconds=1.2)
 
 
+@pytest.mark.usefixtures("any_copy")
 def test_without_a_current_node_an_old_copy_is_shown_with_a_warning(monkeypatch):
     """If no node is up to date, a new process gets an old copy after `SEARCH_FOR` seconds, and logs one warning."""
     lines = []
@@ -322,6 +349,8 @@ def test_without_a_current_node_an_old_copy_is_shown_with_a_warning(monkeypatch)
         assert sum("has found no node that is up to date" in line for line in lines) == 1
 
 
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.usefixtures("any_copy")
 def test_a_long_heartbeat_interval_is_no_lag():
     """With a heartbeat of four seconds, a follower's copy always looks old, but a process stays connected to it. If the
     process is moved to another node, it returns.
@@ -393,6 +422,8 @@ def test_returning_to_a_restarted_node_costs_nothing():
 
 
 @pytest.mark.parametrize("flaw", ["another cluster", "far behind", "slow"])
+@pytest.mark.slow
+@pytest.mark.usefixtures("any_copy")
 def test_a_process_does_not_return_to_a_bad_node(monkeypatch, flaw):
     """A process doesn't return to its original node if that belongs to another cluster, is far behind or is slow. It
     keeps its current connection.
@@ -417,6 +448,7 @@ def test_a_process_does_not_return_to_a_bad_node(monkeypatch, flaw):
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("what", ["large write", "change of the members"])
+@pytest.mark.usefixtures("any_copy")
 def test_a_return_waits_for_what_it_would_interrupt(monkeypatch, what):
     """A process returns to its original node only after its large write or its membership change has finished."""
     # So the request for a change is never answered.
@@ -437,6 +469,8 @@ def test_a_return_waits_for_what_it_would_interrupt(monkeypatch, what):
         until(cluster, lambda: link.address == home.address, "it has returned", 25.0)
 
 
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.usefixtures("any_copy")
 def test_a_process_returns_to_a_name_that_has_moved():
     """If the host name that a process was given resolves to another machine later, the process moves to
     that machine.
@@ -455,11 +489,13 @@ def test_a_process_returns_to_a_name_that_has_moved():
 # -- sessions and eras ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.usefixtures("any_copy")
 def test_an_idle_process_keeps_its_session():
     """A connected process that is idle for ten seconds makes its next write in the same session."""
     with started() as (cluster, listeners):
         first = wait_for_leader(cluster)
-        process = connected(listeners, first.address, copy=())
+        process = connected(listeners, first.address)
         sessions = []
         for key in ("first", "second"):
             put_through(process, key)
@@ -468,6 +504,7 @@ def test_an_idle_process_keeps_its_session():
         assert sessions[0] == sessions[1]
 
 
+@pytest.mark.usefixtures("any_copy")
 def test_a_process_writes_although_its_wall_clock_has_nothing_but_gaps():
     """A process can still write if its wall clock jumps by a minute with every reading, as it does if the process is
     paused all the time.

@@ -1,26 +1,66 @@
-"""Tests the simulator itself: it detects every mutant."""
+"""Tests the simulator itself: its scenarios pass, and it detects every mutant."""
 
 from __future__ import annotations
 
+from inspect import getmodule
+
 import pytest
 
+from tests.simulator import (
+    connected_returns,
+    connected_scenarios,
+    connected_twins,
+    coordination_scenarios,
+    expiry_scenarios,
+    partial_copy_scenarios,
+    watch_scenarios,
+)
 from tests.simulator.__main__ import find
 from tests.simulator.mutants import MUTANTS, STORY_OPTIONS, Mutant
 from tests.simulator.run_under_faults import new_cluster
-
-pytestmark = pytest.mark.slow
 
 STORIES = [mutant for mutant in MUTANTS.values() if mutant.scenario is not None]
 ONE_PER_STORY = list({(mutant.scenario, mutant.nodes): mutant for mutant in STORIES}.values())
 BY_SEEDS = [mutant for mutant in MUTANTS.values() if mutant.scenario is None]
 
+OF_ANY_CLIENT = connected_scenarios, connected_twins, connected_returns
+IN_THE_QUICK_TIER = (
+    connected_scenarios,
+    connected_twins,
+    partial_copy_scenarios,
+    coordination_scenarios,
+    expiry_scenarios,
+    watch_scenarios,
+)
 
-@pytest.mark.parametrize("mutant", ONE_PER_STORY, ids=lambda mutant: mutant.name)
-def test_a_story_ends_well(mutant: Mutant) -> None:
-    """Without the mutant, each scenario passes."""
-    assert mutant.scenario is not None
+
+def stories(*, of_any_client: bool):
+    """Return the cases with the scenarios that hold for every kind of copy, or those with the others."""
+    cases = []
+    for mutant in ONE_PER_STORY:
+        module = getmodule(mutant.scenario)
+        if (module in OF_ANY_CLIENT) == of_any_client:
+            marks = () if module in IN_THE_QUICK_TIER else pytest.mark.slow
+            cases.append(pytest.param(mutant, id=mutant.name, marks=marks))
+    return cases
+
+
+def run_story_of(mutant: Mutant) -> None:
     with new_cluster(1, mutant.nodes, STORY_OPTIONS) as cluster:
         mutant.scenario(cluster)
+
+
+@pytest.mark.parametrize("mutant", stories(of_any_client=False))
+def test_a_story_ends_well(mutant: Mutant) -> None:
+    """Without the mutant, each scenario passes."""
+    run_story_of(mutant)
+
+
+@pytest.mark.usefixtures("any_copy")
+@pytest.mark.parametrize("mutant", stories(of_any_client=True))
+def test_a_story_of_a_client_ends_well(mutant: Mutant) -> None:
+    """Each scenario of a connected process passes with a full copy, a partial one and none."""
+    run_story_of(mutant)
 
 
 @pytest.mark.exhaustive

@@ -124,6 +124,8 @@ def test_long_scans_in_a_row_do_not_start_over(cluster, count, size):
     assert all(scan.answered for scan in scans) and program.link.connection is connection
 
 
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.usefixtures("any_copy")
 def test_a_timeout_names_the_slow_link_to_the_leader(cluster):
     """If a follower's write times out because the link from the leader is slow, the error says that the node is behind
     its leader, and doesn't blame the majority.
@@ -137,6 +139,8 @@ def test_a_timeout_names_the_slow_link_to_the_leader(cluster):
     assert f"behind its leader, {leader.address}" in error and "majority" not in error
 
 
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.usefixtures("any_copy")
 def test_a_program_is_told_of_the_slow_link_behind_its_node(cluster):
     """If a program can't move to another node, and its node has a slow link from the leader, a write's timeout error
     names that leader, and doesn't blame the majority.
@@ -164,6 +168,8 @@ def test_a_timeout_names_the_slow_link_to_the_node(cluster):
     assert f"{leader.address} has not answered a ping" in error and "majority" not in error
 
 
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.usefixtures("any_copy")
 def test_a_moment_without_a_leader_does_not_restart_the_wait(cluster):
     """If a program's write is stuck on a bad link to a node, the program leaves that node in time, even if the node
     briefly has no leader meanwhile."""
@@ -182,13 +188,13 @@ def test_a_moment_without_a_leader_does_not_restart_the_wait(cluster):
     until(cluster, lambda: write.answered, "its write is answered", 2.0)
 
 
-@pytest.mark.parametrize("copy", [None, ()])
-def test_an_old_write_moves_no_program_after_an_election(cluster, copy):
+@pytest.mark.usefixtures("any_copy")
+def test_an_old_write_moves_no_program_after_an_election(cluster):
     """A program doesn't change its node after an election because of an old write that was waiting for the previous
     leader.
     """
     listeners, leader, follower = start_with_listeners(cluster)
-    program = connected(listeners, follower.address, copy=copy)
+    program = connected(listeners, follower.address)
     wait(cluster, 1.0)
     connection = program.link.connection
     cluster.network.filter = lambda sender, receiver, message: not isinstance(message, Propose)
@@ -200,6 +206,7 @@ def test_an_old_write_moves_no_program_after_an_election(cluster, copy):
 
 
 @pytest.mark.parametrize("hangs", [False, True])
+@pytest.mark.usefixtures("any_copy")
 def test_a_program_fails_over_while_dns_is_down(cluster, hangs):
     """If DNS fails or hangs and a program's node crashes, the program fails over, because it has looked up the other
     members in advance.
@@ -219,6 +226,8 @@ def test_a_program_fails_over_while_dns_is_down(cluster, hangs):
     assert write.error is None
 
 
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.usefixtures("any_copy")
 def test_the_remembered_addresses_are_kept_up_to_date(cluster, monkeypatch):
     """A program refreshes the IP addresses that it has looked up in advance. So it can fail over while DNS hangs,
     although the other members' addresses have changed since it connected.
@@ -238,6 +247,7 @@ def test_the_remembered_addresses_are_kept_up_to_date(cluster, monkeypatch):
 
 
 @pytest.mark.parametrize("hangs", [False, True])
+@pytest.mark.usefixtures("any_copy")
 def test_another_cluster_at_a_remembered_address_stops_no_program(cluster, monkeypatch, hangs):
     """While DNS is down, a program doesn't stop if it finds another cluster at a remembered IP address, which may have
     been reused. It continues once it reaches its own cluster again.

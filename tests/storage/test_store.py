@@ -453,6 +453,15 @@ def test_compaction_keeps_what_is_still_wanted(tmp_path: Path) -> None:
         assert node.log.start.index == node.store.applied.index
 
 
+def test_compacting_between_two_steps_of_the_table_loses_nothing(tmp_path: Path) -> None:
+    """An entry that is applied in memory, but not yet in the state table, survives a compaction and a crash."""
+    node = Rig(tmp_path)
+    node.put("k", 1)
+    node.store.compact()
+    with crash_and_reopen(node) as restarted:
+        assert restarted.content() == {"k": 1}
+
+
 @pytest.mark.slow
 def test_compaction_goes_in_steps(tmp_path: Path) -> None:
     """One commit deletes a limited number of log entries, however many there are to delete."""
