@@ -23,8 +23,9 @@ from replidict.errors import (
     reraise_signal,
     waits_for_itself,
 )
+from replidict.fsm import commands as cmd
 from replidict.fsm.locks import EXCLUSIVE
-from replidict.local_copy.calls import NOTHING, rounded, why_unanswered
+from replidict.local_copy.calls import NOTHING, Prepared, rounded, why_unanswered
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.locks import ASKED, HELD, OVER, WAITING, LockRequest, LockSpec, RequestState, Spec, infos_of
 from replidict.local_copy.proposals import result_of
@@ -236,6 +237,16 @@ def release(waiter: Waiter, held: Held, seconds: float) -> Steps[None]:
 def withdraw(held: Held) -> None:
     """Release a lock without waiting. Does not raise if the lock was lost."""
     held._copy.locks.withdraw(held._request)
+
+
+def write_and_release(waiter: Waiter, held: Held, prepared: Prepared, seconds: float) -> Steps[cmd.Result]:
+    """Make a write, and release a lock right behind it, so that the next holder waits for only one commit. The lock is
+    still renewed while the write waits. After an exception, the caller must `withdraw` it."""
+    request = held._request
+    request.finishing = True
+    result = yield from waiter.write(prepared, seconds, then=request.ending())
+    held._copy.locks.forget(request)
+    return result
 
 
 # -- lock waiting -----------------------------------------------------------------------------------------------------

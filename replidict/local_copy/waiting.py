@@ -95,9 +95,9 @@ class Waiter(ABC):
         """Handle a write whose caller was interrupted or cancelled: drop it, or leave it pending. `seconds` is the
         write's timeout."""
 
-    def write(self, prepared: Prepared, seconds: float) -> Steps[cmd.Result]:
+    def write(self, prepared: Prepared, seconds: float, then: cmd.Operation | None = None) -> Steps[cmd.Result]:
         """Submit a write, and return its result. Raises `NotCommitted` or `OutcomeUnknown` if there is no result within
-        `seconds`."""
+        `seconds`. `then` is applied after the write, usually in the same commit, and even if the write is refused."""
         copy = self.copy
         if copy.failure is not None:
             raise_copy(copy.failure)
@@ -112,7 +112,9 @@ class Waiter(ABC):
         write = Write(prepared.operation, prepared.size, self.wake, prepared.before, seconds)
         deadline = copy.clock() + seconds
         try:
-            copy.proposals.submit(write)
+            copy.proposals.submit(write, later=then is not None)
+            if then is not None:
+                copy.leases.submit_until_applied(then)
             woken = yield seconds
             while woken and not write.answered:  # the wake-up was left over from an earlier wait
                 woken = yield max(deadline - copy.clock(), 0.0)

@@ -10,15 +10,19 @@ from collections import Counter
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
 from textwrap import indent
 
 import pytest
 
 from replidict import EncodingError, LockTimeout, LostChangeWarning, ReplidictError, TransactionConflict
+from replidict.fsm import commands as cmd
 from replidict.testing import Cluster
 from tests.support.aio import in_a_loop, never_blocks_a_loop
 from tests.support.clusters import STEADY, wait_until
 from tests.support.concurrency import in_threads
+from tests.support.internals import copy_of
+from tests.support.line_interrupts import interrupt_at_line
 
 
 @dataclass
@@ -346,6 +350,34 @@ async def test_a_nested_edit_is_refused(d):
         await asyncio.sleep(0)
     await task
     assert d.snapshot() == {"a": [1]}
+
+
+@pytest.mark.usefixtures("long_turns")
+def test_the_lock_is_released_once(d):
+    """The release follows the write. A second one at the end of the block would cost another commit."""
+    submitted = []
+    with d.edit("list", []) as items:
+        items.append(1)
+        copy_of(d).proposals.intercept = lambda write: submitted.append(type(write.operation))
+    assert submitted == [cmd.Transact, cmd.ReleaseLock]
+    wait_until(lambda: not d.locks(), "the lock is released")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("long_turns")
+def test_ctrl_c_while_an_edit_is_stored_passes_the_turn_on(d):
+    """Wherever Ctrl-C arrives after the block, the next edit gets its turn, and no late write conflicts with it."""
+    for point in count():
+        d["list"] = []
+        edit = d.edit("list")
+        edit.__enter__().append("first")
+        was_interrupted = interrupt_at_line(point, partial(edit.__exit__, None, None, None))
+        with d.edit("list") as items:
+            items.append("second")
+        if not was_interrupted:
+            break
+        assert d["list"] in (["second"], ["first", "second"])
+    assert d["list"] == ["first", "second"]
 
 
 @pytest.mark.slow

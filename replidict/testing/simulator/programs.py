@@ -121,11 +121,11 @@ class _TracingWaiter(TaskWaiter):
         self._note = note
 
     @override
-    def write(self, prepared: Prepared, seconds: float) -> Steps[cmd.Result]:
+    def write(self, prepared: Prepared, seconds: float, then: cmd.Operation | None = None) -> Steps[cmd.Result]:
         what = _described(prepared.operation)
         self._note("asks", what)
         try:
-            result = yield from super().write(prepared, seconds)
+            result = yield from super().write(prepared, seconds, then)
         except ReplidictError as error:
             self._note("failed", f"{what}: {type(error).__name__}")
             raise
