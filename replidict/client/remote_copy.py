@@ -32,6 +32,7 @@ from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import Codec
 from replidict.local_copy.dict_copy import OF_PARENT, DictCopy, blame_link_to_leader
 from replidict.local_copy.locks import holder_at
+from replidict.local_copy.watch_history import Cursor, Interest
 from replidict.messages import copy_messages as msg
 from replidict.options import Options
 from replidict.runtime.cancellation import give_up_if_cancelled
@@ -70,6 +71,7 @@ class RemoteCopy(DictCopy):
         self.has_state = False
         self._loaded_at: int | None = None  # the first `NodeStatus.loaded_at` that was not None
         self._reported_queued = 0
+        self._reported_waiting = False
         self.leases.renew_directly = link.renew
         if link.era is not None:
             self.proposals.era = link.era
@@ -183,6 +185,13 @@ class RemoteCopy(DictCopy):
         )
 
     @override
+    def cursor(self, interest: Interest, wake: Callable[[], object], after: int | None = None) -> Cursor:
+        cursor = super().cursor(interest, wake, after)
+        if not self._reported_waiting:
+            self._wake()  # the next step reports the watch
+        return cursor
+
+    @override
     def round_trips(self) -> dict[str, float]:
         report = self.link.last_status
         return report.round_trips if report is not None and self.link.accepted else {}
@@ -236,6 +245,8 @@ class RemoteCopy(DictCopy):
             self.history.wake()
             if (last_status := self.link.last_status) is not None:
                 self.statistics.sample(self.machine.revision, last_status.status.term, last_status.status.leader)
+                if not self._reported_waiting and (self.history.waiters.opened or self.locks.was_in_line):
+                    self._report()
         finally:
             self.step_end.end()
 
@@ -343,13 +354,19 @@ class RemoteCopy(DictCopy):
         self._state_rows = []
 
     def _report(self) -> None:
-        """Tell the node about this process's watchers and writes, and what it has applied."""
+        """Tell the node about this process's writes, what it waits for, and what it has applied. The end of a wait is
+        left to the next regular report, so that frequent waits add no messages."""
         times = self.statistics.times()
         queued = self.proposals.queued
         needs_leader = not self.has_leader and self.clock() >= self.leader_needed_at
-        if times or queued or needs_leader or self._reported_queued or self.prefixes is None:  # the node knows the rest
+        watchers = self.history.watchers
+        is_in_line = self.locks.was_in_line
+        self.locks.recheck_line()
+        has_news = times or queued or needs_leader or is_in_line or self._reported_queued or self._reported_waiting
+        if has_news or self.prefixes is None:  # the node knows the rest
             self._reported_queued = queued
-            self.link.post(msg.Report(self.history.watchers, times, self.machine.applied_index, queued, needs_leader))
+            self._reported_waiting = watchers > 0 or is_in_line
+            self.link.post(msg.Report(watchers, times, self.machine.applied_index, queued, needs_leader, is_in_line))
 
     @override
     def stop(self, failure: ReplidictError) -> None:

@@ -219,7 +219,7 @@ class MakeBackup(_AttachMessage, frozen=True, tag=6):
 
 
 class Report(_AttachMessage, frozen=True, tag=7):
-    """Statistics that the process sends in answer to `NodeStatus`."""
+    """Statistics that the process sends in answer to `NodeStatus`, and when it begins to wait for commits."""
 
     watchers: int
     """The number of open watches."""
@@ -232,6 +232,8 @@ class Report(_AttachMessage, frozen=True, tag=7):
     """How many writes of the process wait to be sent."""
     needs_leader: bool = False
     """Whether the process's `leader_needed_at` has come, and there is no leader. Releases before 1.0.0 ignore it."""
+    is_in_line: bool = False
+    """Whether the process waits for a lock or a job. Releases before 1.0.0 ignore it."""
 
 
 class Leave(_AttachMessage, frozen=True, tag=8):

@@ -159,6 +159,8 @@ class RaftNode(DictCopy, EngineListener):
         self.observers: tuple[ApplyObserver, ...] = ()
         self.after_step: tuple[Callable[[], None], ...] = ()
         """Called at the end of each step, to send applied entries to attached and connected processes."""
+        self.waiting_processes: set[object] = set()
+        """Those of these processes that have reported a wait for a change, a lock or a job."""
         self.loaded_at: int | None = None
         """The index at which this node got the cluster's data, or 0 if it had the data when it was opened. None for a
         new member that is still waiting for it. An outdated copy counts as loaded, because it may be the last one."""
@@ -277,7 +279,7 @@ class RaftNode(DictCopy, EngineListener):
 
     @override
     def awaits_commit(self) -> bool:
-        return bool(self.history.watchers or self.locks.asked)
+        return bool(self.history.watchers or self.locks.asked or self.waiting_processes)
 
     @override
     def gil_wait(self) -> float:

@@ -163,6 +163,7 @@ class CopyFeed(ABC, Generic[Served]):
             process.feed.end()
         process.feed = None
         self._due.pop(id(process), None)
+        self._node.waiting_processes.discard(process)
 
     def _request_full_step(self) -> None:
         self._node.engine.needs_full_step = True
@@ -206,13 +207,16 @@ class CopyFeed(ABC, Generic[Served]):
                 self._handle_partial(process, message)
             case msg.Renew():
                 self._renew(process, message)
-            case msg.Report(watchers, times, applied, queued_writes, needs_leader):
+            case msg.Report(watchers, times, applied, queued_writes, needs_leader, is_in_line):
                 if needs_leader:
                     self._node.leader_needed_at = self._node.clock()
                 process.queued_writes = queued_writes
                 process.watchers = watchers
+                self._node.waiting_processes.discard(process)
                 if process.feed is not None:
                     process.feed.on_applied(applied)
+                    if watchers or is_in_line:
+                        self._node.waiting_processes.add(process)
                 self._node.statistics.add(times)
             case _:
                 self._begin_request(process, message)
