@@ -12,6 +12,7 @@ from contextlib import closing
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -234,6 +235,15 @@ def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
                 assert len(current_wal_bytes(node.wal())) < 3 * CHECKPOINT_PAGES * FRAME, (
                     "the next checkpoint has little to copy"
                 )
+
+
+def test_new_keys_cause_no_early_checkpoint(tmp_path: Path) -> None:
+    """New rows are adjacent, so they don't count among the scattered pages that are worth the syncs of a checkpoint."""
+    with open_rig(tmp_path) as node, mock.patch.object(node.store, "checkpoint") as checkpoint:
+        for start in range(0, 10_000, 1000):
+            node.perform(cmd.Update([(encode_key(key), b"\0") for key in range(start, start + 1000)]))
+        assert node.store.applied.rows > CHECKPOINT_PAGES * schema.PAGE_ROWS
+        checkpoint.assert_not_called()
 
 
 @pytest.mark.slow

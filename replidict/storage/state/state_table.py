@@ -256,7 +256,7 @@ class StateTable:
         self.due = False
         """Whether enough changes are buffered for a step."""
         self.pages_changed = 0
-        """Roughly how many pages the steps have changed in a large table since the last `Store.checkpoint`."""
+        """Roughly how many scattered pages of a large table have changed since the last `Store.checkpoint`."""
         self.unfinished = unfinished(file.db)
         """The edits that the last step has only recorded. The owner must make them."""
         self.leftover = Edits()
@@ -375,7 +375,8 @@ class StateTable:
         if not digest and rows <= GATHER_ROWS_AGAIN:
             digest = digest_after(self._file.db, applied, changes, self.journal.overwrites, self._recorded_names)
         self._write(changes)
-        self.pages_changed += pages
+        appended_pages = (changes.next_position - applied.next_position) // PAGE_ROWS  # adjacent, so quick to copy
+        self.pages_changed += max(pages - appended_pages, 0)
         self.on_moved(changes)
         self._uncommitted = _StepSize(count, rows, changes.bytes)
         return schema.Applied(
