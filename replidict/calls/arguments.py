@@ -494,6 +494,8 @@ def is_library(frame: FrameType) -> bool:
 class Warned(set[object]):
     """The subjects that a dict and its views have already warned of. Its attributes hold what further warnings need."""
 
+    __slots__ = ("bare_prefixes", "changing_statements", "reads_to_check", "updates")  # for the speed of first reads
+
     def __init__(self) -> None:
         super().__init__()
         self.reads_to_check = 100_000
