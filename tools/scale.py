@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from itertools import product, starmap
+from itertools import starmap
 from pathlib import Path
 from statistics import median
 from unittest import mock
@@ -25,7 +25,6 @@ from replidict import Options
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import encode, encode_key
 from replidict.local_copy.proposals import Write
-from replidict.local_copy.reads import Read
 from replidict.storage import schema
 from replidict.storage.directory import InitialState
 from replidict.testing.simulator import network
@@ -96,18 +95,15 @@ def put(key: str, done: Callable[[], None]) -> Write:
     return Write(cmd.Put(encode_key(key), encode(VALUE)), 200, done)
 
 
-def times(world: Far, machine: Machine, seconds: float, *, reads: bool = False) -> list[float]:
-    """Have a client make one call after the other on this machine. Returns how long each took."""
+def times(world: Far, machine: Machine, seconds: float) -> list[float]:
+    """Have a client make one write after the other on this machine. Returns how long each took."""
     took: list[float] = []
     end = world.loop.now + seconds
 
     def call() -> None:
         if world.loop.now > end or machine.node is None:
             return
-        if reads:
-            machine.node.reads.submit(Read(partial(answered, world.loop.now)))
-        else:
-            machine.node.proposals.submit(put(f"key {len(took)}", partial(answered, world.loop.now)))
+        machine.node.proposals.submit(put(f"key {len(took)}", partial(answered, world.loop.now)))
 
     def answered(began: float) -> None:
         took.append(machine.time - began)
@@ -153,18 +149,6 @@ def options_for(round_trip: float) -> Options:
     return Options(heartbeat=heartbeat, election_timeout=max(0.5, 5 * heartbeat))
 
 
-def latency(voters: int, round_trip: float) -> list[object]:
-    """Return a row of the table of latencies over long distances."""
-    rounds = []
-    for seed in SEEDS:
-        with far(voters, options_for(round_trip), round_trip=round_trip, seed=seed) as world:
-            leader = world.settle()
-            follower = next(machine for machine in world.machines.values() if machine is not leader)
-            cases = product((False, True), (leader, follower))
-            rounds.append([median(times(world, machine, 5, reads=reads)) for reads, machine in cases])
-    return [voters, milliseconds(round_trip), *(milliseconds(median(each)) for each in zip(*rounds, strict=True))]
-
-
 def failover(voters: int, round_trip: float) -> list[object]:
     """Return a row of the table of failovers over long distances."""
     killed: list[float] = []
@@ -208,10 +192,6 @@ DISTANCES = ((3, 0.02), (3, 0.08), (5, 0.08), (3, 0.2), (7, 0.2))
 """The number of voters, and the round trip between any two of them in seconds."""
 
 ROWS: dict[str, tuple[str, Callable[[], Iterator[list[object]]]]] = {
-    "latency": (
-        "Voters; Round trip; Write, leader; Write, follower; Read, leader; Read, follower",
-        lambda: starmap(latency, DISTANCES),
-    ),
     "failover": (
         "Voters; Round trip; Leader killed; Power cut; Needless elections",
         lambda: starmap(failover, DISTANCES),

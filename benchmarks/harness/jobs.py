@@ -15,7 +15,7 @@ from itertools import pairwise
 from time import perf_counter, process_time, sleep
 from typing import Any
 
-from benchmarks.support.measure import mean_microseconds, run_paced, run_threads, summary
+from benchmarks.support.measure import mean_microseconds, run_each, run_paced, run_threads, summary
 from benchmarks.systems.clients import open_store
 from benchmarks.systems.store import Store, Value
 
@@ -71,6 +71,11 @@ class Jobs:
     def reads(self, *, threads: int, seconds: float, kind: str, keys: int = 1000) -> dict[str, Any]:
         operation = self._store.get if kind == "local" else self._store.strong_get
         return run_threads(operation, samples(threads, keys), seconds)
+
+    def first_reads(self) -> dict[str, Any]:
+        """Time half of the 100,000 local reads that replidict checks for lost changes."""
+        self._store.barrier()  # reads of absent keys would not count
+        return run_each(self._store.get, samples(1, 1000)[0][:1000] * 50)
 
     def mean_get(self, *, keys: int = 1000, rounds: int = 200) -> float:
         """Return the mean time of a local `get` in a plain loop, in microseconds."""

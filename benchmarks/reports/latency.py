@@ -25,4 +25,5 @@ def latency_table(result: Result) -> str:
             lines.append(LINE.format(f"  {row.case[heading]}", median, tail, rate))
         lines.append("")
     lines += remarks(result, WIDTH)
-    return "\n".join(lines).rstrip()
+    lines.append("To measure your own cluster: replidict bench --node HOST:PORT")
+    return "\n".join(lines)

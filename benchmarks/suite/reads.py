@@ -19,7 +19,9 @@ def of(settings: Settings, cluster: Cluster, name: str, kinds: list[tuple[str, i
     for place in ("leader",) if name in (LEASE, "hashicorp/raft") else ("leader", "follower"):
         client = cluster.at(place)
         if name == "replidict":
-            client.call("mean_get")  # a warm-up, because the first 100,000 reads are checked for lost changes
+            first = in_microseconds(latency(client.call("first_reads")))
+            first["mean in a loop us"] = client.call("mean_get", rounds=50)  # the other half of the first reads
+            yield Row(name, {"read": "first", "at": place, "threads": 1}, first)
         for kind, threads in kinds:
             found = client.call("reads", threads=threads, seconds=seconds, kind=kind)
             figures = in_microseconds(latency(found))
@@ -42,7 +44,8 @@ def measure(settings: Settings) -> Measured:
     yield Note(
         "PySyncObj has no linearizable read; etcd's local read is its serializable one, and hashicorp/raft's "
         "linearizable one is `VerifyLeader` and a look into the leader's map. `p50` of a local read "
-        "includes reading the clock, `mean in a loop` does not."
+        "includes reading the clock, `mean in a loop` does not. `first` stands for a dict's first 100,000 local reads, "
+        "which are checked for lost changes."
     )
 
 

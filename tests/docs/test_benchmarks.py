@@ -78,6 +78,7 @@ def test_without_names_it_prints_the_latency_of_writes(tmp_path: Path) -> None:
         "One sync of this disk",
     ]
     assert max(map(len, done.stdout.splitlines())) <= 80
+    assert "replidict bench" in done.stdout.splitlines()[-1]
     assert "left out" not in done.stdout
     assert "round 1 of 1" in done.stderr
     assert list(files.iterdir()) == []
@@ -299,9 +300,10 @@ def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> N
     assert {each.strip() for each in compared} == {"SQLite commit", "bare replication", "PySyncObj"}
     assert "writes (1 of 2): starting" in done.stderr and "reads (2 of 2): replidict, local, leader" in done.stderr
     kinds = {(row["case"]["read"], row["case"]["at"]) for row in found["reads"]["rows"]}
-    assert kinds == {(kind, place) for kind in ("local", "linearizable") for place in ("leader", "follower")}
+    assert kinds == {(kind, place) for kind in ("first", "local", "linearizable") for place in ("leader", "follower")}
     text = (tmp_path / "out.md").read_text()
     assert re.search(r"\| 16 threads on a follower \| [\d,.]+/s \| n/a \| n/a \| [\d,.]+/s \|", text)
+    assert page.cell(found["reads"], page.TABLES["headlines"]["rows"]["Plain read, first 100,000"]).endswith(" µs")
     assert "`python -m benchmarks writes --quick`, one round" in text and "Not measured yet" in text
     assert "writes: " in done.stdout
 

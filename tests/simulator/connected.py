@@ -39,6 +39,7 @@ from replidict.testing.simulator.machine import Machine, World
 from replidict.transport.framing import WireError
 from tests.simulator.scenarios import until
 
+DELAY = 0.0002, 0.01
 FULL_FRAMES = 50
 RETRANSMIT_AFTER = 0.05
 PACKET_BYTES = 5_000
@@ -125,7 +126,7 @@ class SimulatedEnd:
         self._sent += size
         delay = self._world.network.slow.get((self.name, self.other.name), 0.0)
         delay += max(self._free_at - self._world.loop.now, 0.0)
-        self._world.loop.after(delay + self._rng.uniform(0.0002, 0.01), self._arrive)
+        self._world.loop.after(delay + self._rng.uniform(*DELAY), self._arrive)
 
     def _arrive(self) -> None:
         network = self._world.network
