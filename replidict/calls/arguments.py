@@ -488,7 +488,7 @@ _INTERFACE = ("replidict.api.", "replidict.aio.", "replidict.calls.", "replidict
 
 def is_library(frame: FrameType) -> bool:
     """Whether a frame belongs to this package, or to a part of the standard library through which it is called."""
-    return frame.f_globals.get("__name__", "").partition(".")[0] in ("replidict", "contextlib", "collections")
+    return str(frame.f_globals.get("__name__")).partition(".")[0] in ("replidict", "contextlib", "collections")
 
 
 class Warned(set[object]):

@@ -282,6 +282,11 @@ def test_a_read_needs_no_python_caller(d):
     wait_until(lambda: found == [1], "the thread has read the key", 10)
 
 
+def test_a_read_needs_no_module_name(d):
+    """Code that is run by `eval` may have anything in `__name__`."""
+    assert eval("d['n']", {"d": d, "__name__": None}) == 1
+
+
 def test_a_loop_gets_one_message(d):
     """A loop that loses a change for each of three keys gets only one warning."""
     assert len(warnings_of("for key in ('list', 'set', 'dict'): d[key].clear()", d)) == 1
