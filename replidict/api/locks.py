@@ -244,7 +244,12 @@ def write_and_release(waiter: Waiter, held: Held, prepared: Prepared, seconds: f
     still renewed while the write waits. After an exception, the caller must `withdraw` it."""
     request = held._request
     request.finishing = True
-    result = yield from waiter.write(prepared, seconds, then=request.ending())
+    ending = held._copy.leases.retried_write(request.ending())
+    try:
+        result = yield from waiter.write(prepared, seconds, then=ending)
+    except BaseException:
+        ending.abandoned = True  # or their batch would be sent again, however late
+        raise
     held._copy.locks.forget(request)
     return result
 

@@ -364,6 +364,14 @@ class HeldLeases:
     def submit_until_applied(self, operation: cmd.Operation, done: Callable[[], object] = do_nothing) -> None:
         """Submit an operation, and retry until it is applied. `done` is called when it is applied, or when the node has
         stopped."""
+        write = self.retried_write(operation, done)
+        try:
+            self._proposals.submit(write, is_call=False)
+        except ReplidictError:
+            done()  # the node has stopped
+
+    def retried_write(self, operation: cmd.Operation, done: Callable[[], object] = do_nothing) -> Write:
+        """Like `submit_until_applied`, but return the first attempt for the caller to submit."""
 
         def answered() -> None:
             # `EndLeases` returns None if it could not remove all keys in one log entry.
@@ -374,10 +382,7 @@ class HeldLeases:
                 done()
 
         write = Write(operation, size=64, done=answered)
-        try:
-            self._proposals.submit(write, is_call=False)
-        except ReplidictError:
-            done()  # the node has stopped
+        return write
 
     def end_all(self, seconds: float) -> None:
         """Revoke all leases when the dict is closed. Waits up to `seconds` for the revocation to be applied."""

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator
-from contextlib import closing
+from contextlib import closing, suppress
 from contextvars import ContextVar
 from math import inf
 from typing import TypeAlias, TypeVar, TypeVarTuple
@@ -95,7 +95,7 @@ class Waiter(ABC):
         """Handle a write whose caller was interrupted or cancelled: drop it, or leave it pending. `seconds` is the
         write's timeout."""
 
-    def write(self, prepared: Prepared, seconds: float, then: cmd.Operation | None = None) -> Steps[cmd.Result]:
+    def write(self, prepared: Prepared, seconds: float, then: Write | None = None) -> Steps[cmd.Result]:
         """Submit a write, and return its result. Raises `NotCommitted` or `OutcomeUnknown` if there is no result within
         `seconds`. `then` is applied after the write, usually in the same commit, and even if the write is refused."""
         copy = self.copy
@@ -114,7 +114,8 @@ class Waiter(ABC):
         try:
             copy.proposals.submit(write, later=then is not None)
             if then is not None:
-                copy.leases.submit_until_applied(then)
+                with suppress(ReplidictError):  # the node has stopped, which also answers `write`
+                    copy.proposals.submit(then)
             woken = yield seconds
             while woken and not write.answered:  # the wake-up was left over from an earlier wait
                 woken = yield max(deadline - copy.clock(), 0.0)

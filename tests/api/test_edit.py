@@ -15,9 +15,9 @@ from textwrap import indent
 
 import pytest
 
-from replidict import EncodingError, LockTimeout, LostChangeWarning, ReplidictError, TransactionConflict
+from replidict import EncodingError, LockTimeout, LostChangeWarning, OutcomeUnknown, ReplidictError, TransactionConflict
 from replidict.fsm import commands as cmd
-from replidict.testing import Cluster
+from replidict.testing import Cluster, fail_next
 from tests.support.aio import in_a_loop, never_blocks_a_loop
 from tests.support.clusters import STEADY, wait_until
 from tests.support.concurrency import in_threads
@@ -361,6 +361,40 @@ def test_the_lock_is_released_once(d):
         copy_of(d).proposals.intercept = lambda write: submitted.append(type(write.operation))
     assert submitted == [cmd.Transact, cmd.ReleaseLock]
     wait_until(lambda: not d.locks(), "the lock is released")
+
+
+@pytest.mark.usefixtures("long_turns")
+@pytest.mark.parametrize("applied", [False, True])
+def test_a_failed_write_passes_the_turn_on(d, applied):
+    """The next edit gets its turn, and sees the failed write if that was applied."""
+    fail_next(d, OutcomeUnknown, applied=applied)
+    with pytest.raises(OutcomeUnknown), d.edit("list", []) as items:
+        items.append("first")
+    with d.edit("list", []) as items:
+        assert items == ["first"] * applied
+
+
+@pytest.mark.usefixtures("long_turns")
+def test_an_edit_that_has_timed_out_is_not_sent_again(d, monkeypatch):
+    """The release must not keep the write's batch alive. After an outage, the write would arrive in another's turn."""
+    copy = copy_of(d)
+    lost = []
+
+    def lose(command):
+        lost.append(command)
+        return True
+
+    def time_out(*arguments):
+        wait_until(lambda: lost, "the write was sent")
+        return False
+
+    with monkeypatch.context() as outage, pytest.raises(OutcomeUnknown), d.edit("list", []) as items:
+        items.append("late")
+        outage.setattr(copy.consensus.forwarding, "send", lose)
+        outage.setattr(copy, "wait", time_out)
+    monkeypatch.setattr(copy.consensus.forwarding, "route", lambda: "a new connection")
+    with d.edit("list", []) as items:
+        assert items == []
 
 
 @pytest.mark.slow

@@ -23,6 +23,7 @@ from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import DEFAULT_CODEC, decode_key
 from replidict.local_copy.calls import Prepared
 from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.proposals import Write
 from replidict.local_copy.waiting import Steps
 from replidict.node.raft_node import RaftNode
 from replidict.options import Seconds
@@ -121,7 +122,7 @@ class _TracingWaiter(TaskWaiter):
         self._note = note
 
     @override
-    def write(self, prepared: Prepared, seconds: float, then: cmd.Operation | None = None) -> Steps[cmd.Result]:
+    def write(self, prepared: Prepared, seconds: float, then: Write | None = None) -> Steps[cmd.Result]:
         what = _described(prepared.operation)
         self._note("asks", what)
         try:
