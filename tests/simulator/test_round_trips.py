@@ -152,6 +152,15 @@ def test_a_call_takes_what_the_guide_says(program_at, place):
 
 
 @pytest.mark.slow
+def test_reading_an_uncopied_key_adds_a_round_trip(program_at):
+    """Without a copy, an edit must fetch its value. A write that reads nothing takes no longer."""
+    place = PLACES[-1]
+    program = program_at(place, copy=())
+    assert program.run(program.a.set("key", 1)) == promised("`set`", place)
+    assert program.run(edit(program.a)) - SECONDS["R"] == promised("`edit`", place)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 def test_a_read_among_five_nodes_takes_what_the_guide_says(program_at, place):
     """Unlike among three, a follower and the leader are no majority, so the leader has to ask the others."""
