@@ -548,14 +548,14 @@ def follow(
 
     `connect()` returns a client for the first node, and `connect(address)` one for another node. If the connection is
     lost, the watch continues without a gap on any member that can be reached within the client's timeout, and `moved`
-    is called with the reason and the new address. The same happens if the node is cut off or far behind. The
-    `addresses` that the user has given are tried as well as those that the members report.
+    is called with the reason and the new address. The same happens if the node is cut off or far behind, but if
+    no node is current, `moved` gets the same address. The user's `addresses` are tried as well as the members.
 
     Raises `HistoryLost` if the node no longer has the next changes. If reconnecting fails, raises `SecurityError` if
     any member rejected the credentials, and `UnreachableError` otherwise. If the first call to `connect` fails, its
     error is raised.
     """
-    failover = _Failover(connect, addresses)
+    failover = _Failover(connect, addresses, moved)
     while True:
         client = failover.client
         with client:
@@ -591,8 +591,11 @@ class _BetterNode(Exception):
 class _Failover:
     """The node that a watch uses, and the search for another one. The arguments are those of `follow`."""
 
-    def __init__(self, connect: Callable[..., Client], addresses: Sequence[str]) -> None:
+    def __init__(
+        self, connect: Callable[..., Client], addresses: Sequence[str], moved: Callable[[str, str], object]
+    ) -> None:
         self._connect = connect
+        self._moved = moved
         self._given = addresses
         self.members: list[str] = []
         """The addresses of the other members, as a node has reported them."""
@@ -603,16 +606,21 @@ class _Failover:
 
     def use(self, client: Client) -> None:
         self.client = client
+        self._was_current = True
         self._check_at = clock() + CHECK_EVERY
 
     def leave_if_behind(self) -> None:
-        """If a check is due, raise `_BetterNode` if the node is not current and another one is."""
+        """If a check is due, raise `_BetterNode` if the node is not current and another one is. If none is, say so."""
         if clock() < self._check_at or not self._candidates():
             return
-        if not self.client.is_current(2 * CURRENT_WITHIN):
+        is_current = self.client.is_current(2 * CURRENT_WITHIN)
+        if not is_current:
             better = self._first_current()
             if better is not None:
                 raise _BetterNode(better)
+            if self._was_current:
+                self._moved("no reachable node is up to date, so changes may be delayed", self.client.address)
+        self._was_current = is_current
         self._check_at = clock() + CHECK_EVERY
 
     def _first_current(self) -> Client | None:

@@ -17,7 +17,7 @@ from unittest.mock import Mock
 import pytest
 
 from replidict import HistoryLost, Options, SecurityError
-from replidict.client.rpc import Client, Seen, UnreachableError, follow
+from replidict.client.rpc import Client, Seen, UnreachableError, _Failover, follow
 from replidict.fsm.values.codec import decode, decode_key, encode, encode_key
 from replidict.messages.client_messages import EncodedEvent, EventsAnswer, WatchRequest
 from replidict.node.serving import request_handler
@@ -191,6 +191,19 @@ def test_a_node_that_is_cut_off_is_avoided(tmp_path: Path, monkeypatch: pytest.M
         assert "is cut off" in moved.call_args.args[0]
         done = run(f"{address(cut_off)},{address(leader)}", "get", "k")
         assert done.stdout == "1\n", done.stderr
+
+
+def test_a_watch_says_when_no_node_is_current(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A watch that can't leave its cut-off node says so, once for each outage."""
+    monkeypatch.setattr("replidict.client.rpc.CHECK_EVERY", 0.0)
+    client = Mock(address="a:1")
+    moved = Mock()
+    failover = _Failover(lambda *address: client, ["b:1"], moved)
+    for is_current, messages in [(True, 0), (False, 1), (False, 1), (True, 1), (False, 2)]:
+        client.is_current.return_value = is_current
+        failover.leave_if_behind()
+        assert moved.call_count == messages
+    assert "no reachable node is up to date" in moved.call_args.args[0]
 
 
 def test_a_learned_address_of_another_cluster_is_skipped(nodes: list[Dict], tmp_path: Path) -> None:
