@@ -13,6 +13,8 @@ Rules:
    machine checks its writes again. The result of a read is sent only if the token is still valid after the read.
 5. While the cluster has access tokens, values are untrusted. A huge int is not sent, because converting it pauses the
    node, and a value that can't be decoded doesn't end a watch.
+6. If the server has no token, a page of another origin may not write: browsers send a POST without asking first. An
+   application around this one may allow other origins, so CORS requests are left to it.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ from replidict.fsm.access.rights import Touch, redacted
 from replidict.fsm.access.tokens import TokenRecord
 from replidict.http.limits import Responses
 from replidict.http.problems import Problem, problem_of
-from replidict.http.requests import path_of
+from replidict.http.requests import is_reconnection, path_of
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.threads import clock
 from replidict.security import is_loopback
@@ -160,6 +162,7 @@ class Guard:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
+        scope["path"] = scope.get("root_path", "") + path_of(scope)  # so that the router sees the same path
         has_responded = False
 
         async def send_and_note(message: Message) -> None:
@@ -173,7 +176,8 @@ class Guard:
         # writing, `_written` raises `OutcomeUnknown` instead.
         except asyncio.CancelledError:
             if not has_responded:
-                await Problem("closed", "this node is being stopped; nothing was done").response()(scope, receive, send)
+                problem = Problem("closed", "this node is being stopped; nothing was done")
+                await problem.response(is_reconnection(scope))(scope, receive, send)
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Authenticate a request, and run the application on behalf of its caller."""
@@ -185,8 +189,7 @@ class Guard:
                 caller.check(Touch("cluster", f"use the path {brief(path)}"))
             caller.check_room()
         except (Problem, ReplidictError) as error:
-            problem = error if isinstance(error, Problem) else problem_of(error)
-            await problem.response()(scope, receive, send)
+            await problem_of(error).response()(scope, receive, send)
             return
         if caller.token_id is not None:
             send = partial(self._responses.send, caller.token_id, send)
@@ -200,11 +203,8 @@ class Guard:
         """Return the access token of a request, or None if it needs none. Raises `Problem` if it is refused."""
         headers = Headers(scope=scope)
         if self._token is None:
-            host = headers.get("Host")
-            if host is None or is_loopback(_host_name(host)):
-                return None
-            why = f"the Host {host[:80]} is not a loopback address: use localhost, or give the server a token"
-            raise Problem("not-loopback", why)
+            _check_local(scope, headers)
+            return None
         path = path_of(scope)
         if path in PROBES or path == "/" or path.startswith(FOLDER):
             return None
@@ -233,6 +233,16 @@ class Guard:
         if record is None or not token.matches(record.verifier):
             raise _bad_token("this token is wrong, was revoked or has expired")
         return record
+
+
+def _check_local(scope: Scope, headers: Headers) -> None:
+    """Raise `Problem` if a request needs a token, because it may come from a website (rules 2 and 6)."""
+    if not is_loopback(_host_name(headers.get("Host", "localhost"))):
+        raise Problem("not-loopback", "the Host is not a loopback address: use localhost, or give the server a token")
+    is_foreign = headers.get("Sec-Fetch-Site") in ("cross-site", "same-site")
+    may_be_allowed = headers.get("Sec-Fetch-Mode") == "cors" and scope["app"].state.may_be_wrapped
+    if scope["method"] in ("POST", "PUT", "DELETE") and is_foreign and not may_be_allowed:
+        raise Problem("access-denied", "a page of another site may write only with a token: give the server one")
 
 
 def _has_route(scope: Scope) -> bool:

@@ -419,8 +419,8 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
             that it stores, and writes are not validated.
         token: The bearer token that gives full access. Requests must have it, or an access token from `create_token`,
             which limits them to its prefixes. Without `token`, requests are not limited, but only those whose Host
-            header is a loopback name are answered. Other machines can send such a header, too, so give a token if they
-            can reach the application.
+            header is a loopback name are answered. Other machines can send such a header, too, and any website can
+            write with a CORS request. So give a token if other machines or a browser can reach the application.
 
     Raises:
         TypeError: `d` is not a replidict dict.
@@ -467,6 +467,7 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
         lifespan=lifespan,
     )
     app.router.redirect_slashes = False  # a client that doesn't follow a redirect could mistake it for success
+    app.state.may_be_wrapped = True  # by an application that allows other origins: see `access`
     return app
 
 
@@ -509,7 +510,9 @@ def _increment_errors() -> Iterator[None]:
         yield
     except EncodingError:
         raise
-    except (TypeError, OverflowError) as error:
+    except TypeError as error:
+        raise Problem("not-a-number", f"{error}. A PUT stores a number only with type=json") from None
+    except OverflowError as error:
         raise Problem("not-a-number", str(error)) from None
 
 

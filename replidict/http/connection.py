@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 import socket
 import struct
 import sys
 from http import HTTPStatus
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, cast
 
 import h11
+from starlette.types import Receive, Scope, Send
 from typing_extensions import override
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from replidict.http.problems import MEDIA_TYPE, Problem
+from replidict.http.problems import Problem
+from replidict.http.requests import is_reconnection
 from replidict.http.streams import STREAM
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.operating_system import descriptor_limit
@@ -38,6 +40,7 @@ from replidict.runtime.threads import clock
 HEAD_BYTES = 64 * 1024
 """The maximum total size of a request's headers and query, in bytes."""
 _ABSOLUTE = re.compile(rb"https?://([^/?#]*)/?(.*)", re.IGNORECASE)
+_QUOTED_INPUT = re.compile(r""":? (bytearray\(|b['"]).*""")
 
 
 class Heads(h11.Connection):
@@ -101,7 +104,7 @@ HEAD_SECONDS = 10.0
 refused client."""
 TAKING_SECONDS = 30.0
 """How long a client may leave its response unread, in seconds."""
-DROPPED_BYTES = 8 * 1024 * 1024
+DROPPED_BYTES = 64 * 1024 * 1024
 """If the server has to discard more than this many bytes from a client, it resets the connection."""
 _DESCRIPTORS = descriptor_limit()
 """How many files and sockets this process may have open."""
@@ -116,6 +119,7 @@ ACCEPTS_AT_ONCE = 16
 limits."""
 CHECK_SECONDS = 1.0
 
+_TOO_MANY = Problem("busy", "too many connections to this node")
 _log_throttle = LogThrottle("HTTP")
 
 
@@ -126,6 +130,7 @@ class LimitedConnection(H11Protocol):
         super().__init__(*arguments, **named)
         self.conn = Heads(h11.SERVER, self.config.h11_max_incomplete_event_size or HEAD_BYTES)
         self._refused = False
+        self._is_above_limit = False
         self._request_complete = False
         self._waiting_since = 0.0  # when the server began to wait for the client
         self._unsent = 0  # how many bytes of the response were left at the last check
@@ -145,12 +150,33 @@ class LimitedConnection(H11Protocol):
         if len(self.connections) > MAX_CONNECTIONS + MAX_REJECTED:
             transport.abort()
         else:
-            self._refuse(Problem("busy", "too many connections to this node"))
+            self._is_above_limit = True
+            self.app = self._refuse_request  # the form of the refusal depends on the request
+
+    async def _refuse_request(self, scope: Scope, _receive: Receive, _send: Send) -> None:
+        if not self._refused:
+            self._refuse(_TOO_MANY, is_reconnection(scope))
+
+    @override
+    def handle_events(self) -> None:
+        """Handle what has arrived, and keep uvicorn from closing the socket by itself after a response (rule 3)."""
+        super().handle_events()
+        if self.cycle is not None:
+            proxy = SimpleNamespace(write=self.transport.write, is_closing=self.transport.is_closing, close=self._close)
+            self.cycle.transport = cast(asyncio.Transport, proxy)
+
+    def _close(self) -> None:
+        if self.conn.their_state is h11.SEND_BODY and self.cycle.keep_alive:  # False only if the server is stopping
+            self._half_close()
+        else:
+            self.transport.close()
 
     @override
     def connection_lost(self, exc: Exception | None) -> None:
         if self._check is not None:
             self._check.cancel()
+        if self.cycle is not None:
+            self.cycle.transport = self.transport  # the proxy would keep this connection's buffers in a reference cycle
         super().connection_lost(exc)
 
     @override
@@ -190,7 +216,8 @@ class LimitedConnection(H11Protocol):
             limit = f"the headers and the query may have {HEAD_BYTES} bytes, or {size} bytes including the path"
             self._refuse(Problem("head-too-large", limit))
         else:
-            self._refuse(Problem("malformed-request", f"this is not HTTP/1.1: {error}"))
+            why = _QUOTED_INPUT.sub("", str(error))  # h11 quotes the invalid line, which may contain a token
+            self._refuse(Problem("malformed-request", f"this is not HTTP/1.1: {why}"))
 
     @override
     def shutdown(self) -> None:
@@ -263,6 +290,8 @@ class LimitedConnection(H11Protocol):
         if unsent > 0:
             if waited > TAKING_SECONDS:
                 self._reset()
+        elif self._is_above_limit and not self._refused:
+            self._refuse(_TOO_MANY)
         elif self._awaits_request:
             if waited > self.config.timeout_keep_alive:  # uvicorn's own timer runs only right after a response
                 self.transport.close()
@@ -283,10 +312,9 @@ class LimitedConnection(H11Protocol):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.transport.abort()
 
-    def _refuse(self, problem: Problem) -> None:
+    def _refuse(self, problem: Problem, is_reconnection: bool = False) -> None:
         """Send `problem` as the response, without involving the application. No more requests are handled on this
         connection."""
-        self._refused = True
         self._waiting_since = self.loop.time()
         self._unset_keepalive_if_required()
         if self._responding:
@@ -296,15 +324,18 @@ class LimitedConnection(H11Protocol):
         if self.cycle is not None and not self._answered:
             self.cycle.disconnected = True
             self.cycle.message_event.set()
-        body = json.dumps(problem.body).encode()
+        response = problem.response(is_reconnection)
         lines = [
-            f"HTTP/1.1 {problem.status} {HTTPStatus(problem.status).phrase}",
-            f"Content-Type: {MEDIA_TYPE}",
-            f"Content-Length: {len(body)}",
+            f"HTTP/1.1 {response.status_code} {HTTPStatus(response.status_code).phrase}",
             "Connection: close",
-            *(f"{name}: {value}" for name, value in problem.headers.items()),
+            *(f"{name.title()}: {value}" for name, value in response.headers.items()),
         ]
-        self.transport.write("\r\n".join(lines).encode() + b"\r\n\r\n" + body)
+        self.transport.write("\r\n".join(lines).encode() + b"\r\n\r\n" + response.body)
+        self._half_close()
+
+    def _half_close(self) -> None:
+        """Stop sending, and discard whatever the client still sends."""
+        self._refused = True
         try:
             self.transport.write_eof()
         except OSError:  # the client has disconnected

@@ -6,10 +6,13 @@ Rules:
    507, the write was definitely not applied, and a `Retry-After` header means that a retry may succeed. If the status
    is 504, the write may or may not have been applied.
 2. An unexpected error results in a 500 without details. The cause is in the log.
+3. After any status but 200, a browser's `EventSource` gives up for good, and its page can't see why. So if it
+   reconnects, it gets an event instead of a refusal that may pass. That event has no id, so no change is skipped.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any
@@ -22,6 +25,9 @@ from replidict import errors
 
 MEDIA_TYPE = "application/problem+json"
 """The content type of a response that describes an error."""
+
+EVENT_STREAM = "text/event-stream"
+STREAM_HEADERS = {"Cache-Control": "no-store", "X-Accel-Buffering": "no", "X-Content-Type-Options": "nosniff"}
 
 RETRY_AFTER = {"Retry-After": "1"}
 """One second, which is about how long an election takes."""
@@ -73,14 +79,24 @@ class Problem(Exception):
         self.status, title = PROBLEMS[name]
         self.body = dict[str, Any](type=f"urn:replidict:{name}", title=title, status=self.status, detail=detail)
         self.headers = (RETRY_AFTER if name in _RETRY else {}) | dict(headers or {})
+        self.event_data: object = detail
+        self._name = name
 
-    def response(self) -> Response:
+    def event(self) -> str:
+        """Return this problem as the last event of a stream."""
+        return f"event: {self._name}\ndata: {json.dumps(self.event_data)}\n\n"
+
+    def response(self, is_reconnection: bool = False) -> Response:
         """Return the HTTP response for this problem."""
+        if is_reconnection and (self.status in (410, 503) or self._name == "storage"):  # rule 3
+            return Response(self.event(), 200, STREAM_HEADERS, EVENT_STREAM)
         return JSONResponse(self.body, self.status, self.headers, MEDIA_TYPE)
 
 
-def problem_of(error: errors.ReplidictError) -> Problem:
-    """Return the `Problem` for an error that the dict raised."""
+def problem_of(error: errors.ReplidictError | Problem) -> Problem:
+    """Return the `Problem` for an error that the dict or an endpoint raised."""
+    if isinstance(error, Problem):
+        return error
     kinds: dict[type[errors.ReplidictError], str] = {
         errors.AccessDenied: "access-denied",
         errors.RemovedError: "removed",
@@ -100,6 +116,8 @@ def problem_of(error: errors.ReplidictError) -> Problem:
     problem = Problem(name, str(error))
     if isinstance(error, errors.TransactionConflict) and error.keys:
         problem.body["keys"] = list(error.keys)
+    if isinstance(error, errors.HistoryLost):
+        problem.event_data = {"oldest": error.oldest, "current": error.current}
     return problem
 
 
@@ -121,10 +139,8 @@ def _of_starlette(error: HTTPException) -> Response:
 async def _handle(_request: Request, error: Exception) -> Response:
     if isinstance(error, HTTPException):
         return _of_starlette(error)
-    if isinstance(error, errors.ReplidictError):
+    if isinstance(error, errors.ReplidictError | Problem):
         return problem_of(error).response()
-    if isinstance(error, Problem):
-        return error.response()
     if isinstance(error, ClientDisconnect):
         return Problem("malformed-request", "the client hung up before its request was complete").response()
     return Problem("internal", "an unexpected error has occurred: see the node's log").response()

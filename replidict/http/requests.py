@@ -7,16 +7,17 @@ import math
 import re
 from dataclasses import dataclass
 from typing import Any, NamedTuple
-from urllib.parse import parse_qsl, unquote_to_bytes
+from urllib.parse import parse_qsl, unquote, unquote_to_bytes
 
 import msgspec
+from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.types import Scope
 
 from replidict.api.transaction import Commit
 from replidict.fsm.values.codec import encode_key, to_json
-from replidict.http.problems import Problem
+from replidict.http.problems import EVENT_STREAM, Problem
 from replidict.options import parse_duration
 
 # -- request parameters -----------------------------------------------------------------------------------------------
@@ -28,6 +29,7 @@ from replidict.options import parse_duration
 # 1. The parser is strict. Parameters that are unknown, given twice or not UTF-8 are refused. So is a % that is not
 #    followed by two hexadecimal digits, because some proxies change it to %25 and others don't.
 # 2. The key is everything after `/kv/` in the path as the client sent it, percent-decoded once.
+# 3. An error never quotes the value of a parameter or a header, because a misplaced token may be part of it.
 
 
 TIMEOUT = 10.0
@@ -44,6 +46,7 @@ MAX_DIGITS = 300
 
 _JSON_NUMBER = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
 _NO_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
+_PLAIN_NAME = re.compile(r"[A-Za-z_-]{1,13}")
 
 
 class Reading(NamedTuple):
@@ -57,19 +60,39 @@ class Reading(NamedTuple):
 def path_of(scope: Scope) -> str:
     """Return the path of a request, relative to the path at which this application is mounted."""
     path: str = scope["path"]
-    return path.removeprefix(scope.get("root_path", ""))
+    root = scope.get("root_path", "")
+    mount_point = root.removeprefix(scope.get("app_root_path", root))
+    for prefix in (root, mount_point):  # only some servers put their own root path in front of the path
+        if f"{path}/".startswith(f"{prefix}/"):
+            return path.removeprefix(prefix)
+    return path
+
+
+def is_reconnection(scope: Scope) -> bool:
+    """Whether a request looks like that of an `EventSource` which resumes a watch. It can't send a token."""
+    headers = Headers(scope=scope)
+    resumes = scope["method"] == "GET" and path_of(scope) == "/watch" and "Last-Event-ID" in headers
+    has_token = headers.get("Authorization", "").lower().startswith("bearer")
+    return resumes and headers.get("Accept") == EVENT_STREAM and not has_token
+
+
+def _raw_key(request: Request) -> bytes:
+    """Return the key that the router has matched, as it was sent. The raw path may lack any part of the root path."""
+    raw_path: bytes = request.scope["raw_path"].partition(b"?")[0]
+    for root_segments in range(request.scope.get("root_path", "").count("/") + 1):
+        raw_key = raw_path.split(b"/", root_segments + 2)[-1]
+        decoded = unquote(raw_key)
+        if request.path_params["key"] in (decoded, unquote(decoded)):  # Starlette's test client decodes twice
+            return raw_key
+    raise HTTPException(404)  # for instance /kv%2Fname, where the slash does not separate segments
 
 
 def key_of(request: Request, max_bytes: int) -> str:
     """Return the key in the path."""
-    segments = request.scope.get("root_path", "").count("/") + 2  # those before the key: the mount point and "/kv/"
-    raw_path = request.scope["raw_path"].partition(b"?")[0]
-    parts = raw_path.split(b"/", segments)
-    if len(parts) <= segments:
-        raise HTTPException(404)  # for instance /kv%2Fname, where the slash does not separate segments
-    _check_escapes("the key", parts[-1])
+    raw_key = _raw_key(request)
+    _check_escapes("the key", raw_key)
     try:
-        key = unquote_to_bytes(parts[-1]).decode()
+        key = unquote_to_bytes(raw_key).decode()
     except UnicodeDecodeError as error:
         raise Problem("bad-argument", f"the key, percent-decoded, is not UTF-8: {error}") from None
     if len(encode_key(key)) > max_bytes:
@@ -88,13 +111,14 @@ def parameters_of(request: Request, known: set[str]) -> dict[str, str]:
     _check_escapes("the query", request.scope["query_string"])
     try:
         pairs = parse_qsl(query, keep_blank_values=True, strict_parsing=bool(query), errors="strict", max_num_fields=16)
-    except ValueError as error:
-        raise Problem("bad-argument", f"the query can't be read: {error}") from None
+    except ValueError:
+        raise Problem("bad-argument", "the query can't be read: give up to 16 pairs of name=value, in UTF-8") from None
     parameters: dict[str, str] = {}
     for name, value in pairs:
         if name not in known:
             allowed = f"this request takes {', '.join(sorted(known))}" if known else "this request takes none"
-            raise Problem("bad-argument", f"unknown parameter {name[:40]!r}: {allowed}")
+            shown = f" {name!r}" if _PLAIN_NAME.fullmatch(name) else ""
+            raise Problem("bad-argument", f"unknown parameter{shown}: {allowed}")
         if name in parameters:
             raise Problem("bad-argument", f"{name} is given twice")
         parameters[name] = value
@@ -124,7 +148,7 @@ def reading_of(parameters: dict[str, str]) -> Reading:
     """Return how recent this node's copy must be for the request. Raises `Problem` if a parameter is invalid."""
     consistency = parameters.get("consistency", "local")
     if consistency not in ("local", "linearizable"):
-        raise Problem("bad-argument", f"consistency={consistency[:40]!r}: must be local or linearizable")
+        raise Problem("bad-argument", "consistency= must be local or linearizable")
     linearizable = consistency == "linearizable"
     if linearizable and "max_staleness" in parameters:
         raise Problem("bad-argument", "max_staleness= and consistency=linearizable exclude each other")
@@ -135,7 +159,7 @@ def limit_of(parameters: dict[str, str]) -> int:
     """Return how many keys a page may have."""
     limit = parameters.get("limit", str(LIMIT))
     if not (limit.isascii() and limit.isdigit() and len(limit) < 9 and 1 <= int(limit) <= MAX_LIMIT):
-        raise Problem("bad-argument", f"limit={limit[:40]!r}: must be a whole number from 1 to {MAX_LIMIT}")
+        raise Problem("bad-argument", f"limit= must be a whole number from 1 to {MAX_LIMIT}")
     return int(limit)
 
 
@@ -145,9 +169,7 @@ def number_of(text: str, name: str) -> int | float:
         number: int | float = json.loads(text)
         if math.isfinite(number):
             return number
-    raise Problem(
-        "bad-argument", f"{name}={text[:40]!r}: must be a number as JSON writes it, of {MAX_DIGITS} characters at most"
-    )
+    raise Problem("bad-argument", f"{name}= must be a number as JSON writes it, of {MAX_DIGITS} characters at most")
 
 
 def _seconds(parameters: dict[str, str], name: str, most: float = 2.0**31) -> float | None:
@@ -161,8 +183,7 @@ def _seconds(parameters: dict[str, str], name: str, most: float = 2.0**31) -> fl
         value = math.nan
     if not 0 <= value <= most:
         raise Problem(
-            "bad-argument",
-            f"{name}={text[:40]!r}: must be a number of seconds from 0 to {most:g}, or a duration such as 1m30s",
+            "bad-argument", f"{name}= must be a number of seconds from 0 to {most:g}, or a duration such as 1m30s"
         )
     return value
 
@@ -220,7 +241,7 @@ def _condition(name: str, negated: bool, text: str) -> Condition:
     if text.strip() == "*":
         return Condition(negated, ())
     if not _ETAGS.fullmatch(text):
-        raise Problem("bad-argument", f'{name}: {text[:40]}: must be * or an ETag with its quotes, as in "17"')
+        raise Problem("bad-argument", f'{name} must be * or an ETag with its quotes, as in "17"')
     return Condition(negated, tuple((bool(weak), tag) for weak, tag in _ETAG.findall(text)))
 
 
@@ -354,7 +375,7 @@ def is_json(parameters: dict[str, str]) -> bool:
     """Whether the body of a PUT is to be parsed as JSON. Raises `Problem` for any other `type`."""
     kind = parameters.get("type")
     if kind not in (None, "json"):
-        raise Problem("bad-argument", f"type={kind!r:.40}: must be json, or left out to store the body as it is")
+        raise Problem("bad-argument", "type= must be json, or left out to store the body as it is")
     return kind is not None
 
 

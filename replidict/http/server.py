@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import uvicorn
-from starlette.types import ASGIApp
+from starlette.applications import Starlette
 from typing_extensions import override
 
 from replidict.api.internals import let_attach, read_certificates
@@ -154,8 +154,9 @@ class _Server(uvicorn.Server):
 class HttpServer:
     """Runs uvicorn in a thread."""
 
-    def __init__(self, app: ASGIApp, bound: socket.socket, options: Options) -> None:
+    def __init__(self, app: Starlette, bound: socket.socket, options: Options) -> None:
         """Prepare to serve an application on a bound socket. `options` are the dict's options."""
+        app.state.may_be_wrapped = False
         self._server = _Server(
             uvicorn.Config(
                 app,

@@ -23,7 +23,15 @@ from typing_extensions import override
 from replidict.aio.async_dict import catch_up
 from replidict.aio.watch import Watch, limit_to
 from replidict.api.for_adapters import fullest_quotas
-from replidict.api.internals import core_of, disk_bytes_of, failed_jobs_of, recent_of, runs_node, schedules_of
+from replidict.api.internals import (
+    core_of,
+    disk_bytes_of,
+    failed_jobs_of,
+    options_of,
+    recent_of,
+    runs_node,
+    schedules_of,
+)
 from replidict.api.queues import JobCounts
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.watch import Change
@@ -32,8 +40,8 @@ from replidict.fsm.values.codec import Json, to_json
 from replidict.http.access import Caller, caller_of
 from replidict.http.limits import Bulkhead
 from replidict.http.prefixes import LargestPrefixes, prefix_rows
-from replidict.http.problems import Problem
-from replidict.http.requests import json_of, parameters_of
+from replidict.http.problems import EVENT_STREAM, STREAM_HEADERS, Problem, problem_of
+from replidict.http.requests import is_reconnection, json_of, parameters_of
 from replidict.http.values import StoredValues
 from replidict.runtime.shares import Shares
 from replidict.status import LockInfo, Member, ProgramInfo, Quota, Status, Usage, busiest_first
@@ -56,15 +64,12 @@ from replidict.version import __version__
 STREAM = "replidict.stream"
 """The key in the ASGI scope that marks the response as a stream."""
 
-HEADERS = {"Cache-Control": "no-store", "X-Accel-Buffering": "no", "X-Content-Type-Options": "nosniff"}
-MEDIA_TYPE = "text/event-stream"
-
 
 class EventStream(StreamingResponse):
     """Sends events until the stream ends, and then calls `ended`."""
 
     def __init__(self, events: AsyncGenerator[str], ended: Callable[[], None]) -> None:
-        super().__init__(events, headers=HEADERS, media_type=MEDIA_TYPE)
+        super().__init__(events, headers=STREAM_HEADERS, media_type=EVENT_STREAM)
         self._events = events
         self._on_ended = ended
 
@@ -78,10 +83,6 @@ class EventStream(StreamingResponse):
             await self._events.aclose()
 
 
-def _denied_event(error: AccessDenied) -> str:
-    return f"event: access-denied\ndata: {json.dumps(str(error))}\n\n"
-
-
 # -- watch events -----------------------------------------------------------------------------------------------------
 #
 # GET /watch: sends changes to the dict as server-sent events, for `EventSource` in browsers and `curl -N`.
@@ -93,6 +94,7 @@ def _denied_event(error: AccessDenied) -> str:
 #    rarely change could have a last id that is no longer in the history.
 # 2. For each client, at most one change is held in memory.
 # 3. A stream ends when the node stops, or if a change is due while its caller's token has left too much unread.
+# 4. A stream also ends if the node is cut off or far behind, so that its client can resume on another node.
 
 
 MAX_WATCHES = 100
@@ -102,7 +104,10 @@ HEARTBEAT_SECONDS = 10.0
 """How often to send a heartbeat while there are no changes, in seconds. A heartbeat is a comment in the stream."""
 
 CHECK_SECONDS = 1.0
-"""How often a stream without changes checks that its caller's access token is still valid, in seconds."""
+"""How often a stream without changes checks whether it has to end, in seconds."""
+
+CONFIRM_SECONDS = 10.0
+"""How long a majority may take to confirm that a stream's node is up to date, in addition to two elections."""
 
 
 class Watches:
@@ -115,10 +120,16 @@ class Watches:
 
     async def watch(self, request: Request) -> Response:
         """GET /watch: open a stream of the changes that the caller may see, after a revision or from now on."""
+        try:
+            return await self._open(request)
+        except (Problem, ReplidictError) as error:
+            return problem_of(error).response(is_reconnection(request.scope))
+
+    async def _open(self, request: Request) -> Response:
         parameters = parameters_of(request, {"prefix", "after"})
         after = _revision_of(request.headers.get("Last-Event-ID", parameters.get("after")))
         if request.method == "HEAD":
-            return Response(headers=HEADERS, media_type=MEDIA_TYPE)
+            return Response(headers=STREAM_HEADERS, media_type=EVENT_STREAM)
         await catch_up(self._dict.aio)  # an attached process may have to wait for its copy of the dict
         caller = caller_of(request)
         prefix = parameters.get("prefix", "")
@@ -132,15 +143,27 @@ class Watches:
             limit_to(watch, caller.sees_key)
         return EventStream(self._events(watch, caller), partial(self._streams.give_back, caller.token_id))
 
-    async def _next_event(self, watch: Watch[str, Any], caller: Caller, seconds: float) -> str | None:
+    async def _until_cut_off(self) -> None:
+        """Return when a majority no longer confirms that this node is up to date."""
+        seconds = CONFIRM_SECONDS + 4 * options_of(self._dict).election_timeout
+        with contextlib.suppress(ReplidictError):
+            while True:
+                await catch_up(self._dict.aio, linearizable=True, timeout=seconds)
+                await asyncio.sleep(HEARTBEAT_SECONDS)
+
+    async def _next_event(
+        self, watch: Watch[str, Any], caller: Caller, cut_off: asyncio.Task[None], seconds: float
+    ) -> str | None:
         """Return the event for the next change, or None after `seconds`. Meanwhile, check regularly that the caller's
-        token is still valid."""
+        token is still valid, and that the node is not cut off."""
         deadline = time.monotonic() + seconds
         while True:
-            change = await watch.next(seconds if caller.token_id is None else min(seconds, CHECK_SECONDS))
+            change = await watch.next(min(seconds, CHECK_SECONDS))
             await caller.check_valid()
             if change is not None:
                 return await self._event_of(change, caller)
+            if cut_off.done():
+                raise Problem("not-ready", "this node is cut off from its cluster, or far behind: resume on another")
             seconds = deadline - time.monotonic()
             if seconds <= 0:
                 return None
@@ -156,11 +179,12 @@ class Watches:
     async def _events(self, watch: Watch[str, Any], caller: Caller) -> AsyncGenerator[str]:
         """Yield the events of one stream. If an error ends the stream, the last event says why."""
         last_id: int | None = None
+        cut_off = asyncio.create_task(self._until_cut_off())
         try:
             async with watch:
                 while True:
                     seconds = 0 if last_id is None else HEARTBEAT_SECONDS  # the first event is sent at once
-                    event = await self._next_event(watch, caller, seconds)
+                    event = await self._next_event(watch, caller, cut_off, seconds)
                     if event is not None:
                         yield event
                     elif watch.revision != last_id:
@@ -168,23 +192,23 @@ class Watches:
                     else:
                         yield ":\n\n"
                     last_id = watch.revision
-        except HistoryLost as lost:
-            yield f"event: history-lost\ndata: {json.dumps({'oldest': lost.oldest, 'current': lost.current})}\n\n"
         except EncodingError as error:
             yield f"event: error\ndata: {json.dumps(str(error))}\n\n"
-        except AccessDenied as error:
-            yield _denied_event(error)
+        except (AccessDenied, HistoryLost) as error:
+            yield problem_of(error).event()
         except Problem as problem:
             yield f": {problem}\n\n"
         except ReplidictError:
             yield ": this node has stopped\n\n"
+        finally:
+            cut_off.cancel()
 
 
 def _revision_of(text: str | None) -> int | None:
     if text is None:
         return None
     if not (text.isascii() and text.isdigit() and len(text) < 19):
-        raise Problem("bad-argument", f"after={text[:40]!r}: must be a revision, such as the id of an event")
+        raise Problem("bad-argument", "after= or Last-Event-ID must be a revision, such as the id of an event")
     return int(text)
 
 
@@ -330,7 +354,7 @@ class Live:
         """GET /live: open a stream of the status page's data. All streams share the tasks that poll the node."""
         parameters_of(request, set())
         if request.method == "HEAD":
-            return Response(headers=HEADERS, media_type=MEDIA_TYPE)
+            return Response(headers=STREAM_HEADERS, media_type=EVENT_STREAM)
         caller = caller_of(request)
         if not self._streams.take(caller.token_id, MAX_PAGES):
             raise Problem("busy", f"{self._streams.total} status pages are open, which is the limit: try another node")
@@ -364,7 +388,7 @@ class Live:
                 if page is not None:  # None until the node has been described once
                     yield page.event_for(caller)
         except AccessDenied as error:
-            yield _denied_event(error)
+            yield problem_of(error).event()
         except ReplidictError:  # the token can't be checked
             yield ": this node has stopped\n\n"  # a line that begins with a colon is a comment
 

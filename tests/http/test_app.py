@@ -419,8 +419,9 @@ def test_what_can_not_be_incremented(d: Dict, client: TestClient) -> None:
     """If the value is not a number, or the sum would be too large, the response is 409, and nothing is written."""
     d.update({"t": "5", "huge": 1.7e308})
     body = {"operations": [{"op": "set", "key": "x", "value": 1}, {"op": "increment", "key": "t"}]}
-    assert "'t'" in assert_problem(client.post("/transaction", json=body), "not-a-number", 409)
-    assert "'t'" in assert_problem(client.post("/kv/t?increment=1"), "not-a-number", 409)
+    for response in (client.post("/transaction", json=body), client.post("/kv/t?increment=1")):
+        detail = assert_problem(response, "not-a-number", 409)
+        assert "'t'" in detail and "type=json" in detail
     assert_problem(client.post("/kv/huge?increment=1.7e308"), "not-a-number", 409)
     assert d == {"t": "5", "huge": 1.7e308}
 

@@ -20,7 +20,7 @@ from replidict import Options, ReplicatedDict
 from replidict.client import link
 from tests.support.browser import CHROMIUM, DRIVER, headless_chromium
 from tests.support.clusters import Dict, cluster, free_addresses, wait_until
-from tests.support.http import OPTIONS, serving
+from tests.support.http import OPTIONS, manual_block, serving
 from tests.support.http import port as port
 from tests.support.internals import runner_of
 from tests.support.serving import leader_of, status, three_served_nodes
@@ -428,3 +428,33 @@ def test_the_share_of_a_growing_prefix_does_not_shrink_between_counts(d, port, c
         d.update({f"cache/{number}": 0 for number in range(1234)})
         browser.shows("#figures", "1,234")
         assert "100%" in browser.text("#prefixes tbody tr")
+
+
+def test_a_page_of_another_site_can_not_write(d: Dict, port: int, chromium: webdriver.Chrome) -> None:
+    """The browser's own headers tell a foreign page from one of the same origin."""
+    script = "return fetch(arguments[0], {method: 'POST', mode: arguments[1]}).then(() => 0, () => 0)"
+    for host in ("localhost", "127.0.0.1"):
+        chromium.get(f"http://{host}:{port}/healthz")
+        for mode in ("cors", "no-cors"):
+            chromium.execute_script(script, f"http://127.0.0.1:{port}/kv/{host}?increment=1", mode)
+    assert d == {"127.0.0.1": 2}
+
+
+@pytest.mark.exhaustive
+def test_the_manuals_page_recovers_from_a_restart(tmp_path: Path, chromium: webdriver.Chrome) -> None:
+    """The example for `EventSource` shows a change that the restarted node no longer has in its history."""
+    port = int(free_addresses(1)[0].rpartition(":")[2])
+    browser = Browser(chromium)
+    with ReplicatedDict(tmp_path / "d") as d:
+        with serving(d, port=port):
+            chromium.get(f"http://127.0.0.1:{port}/healthz")
+            chromium.execute_script(manual_block("new EventSource"))
+            d["flag"] = "first"
+            browser.shows("body", "first")
+        d["flag"] = "missed"
+    with ReplicatedDict(tmp_path / "d") as d, serving(d, port=port):
+        browser.shows("body", "missed")
+        wait_until(lambda: d.status().watchers == 1, "the page watches again")
+        d["flag"] = "last"
+        browser.shows("body", "last")
+        chromium.get("about:blank")

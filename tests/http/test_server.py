@@ -182,6 +182,21 @@ def test_too_large_a_body_is_refused_early(d: Dict, port: int) -> None:
     assert d == {}
 
 
+def test_an_early_refusal_arrives_although_the_connection_ends(d: Dict) -> None:
+    """A client that wants no keep-alive, and sends its whole body before it reads, gets the refusal and no reset."""
+    body = bytes(10_000_000)
+    token = "Authorization: Bearer the-token"
+    with serving(d, token="the-token") as (port, _):
+        for head, problem in {
+            put("/kv/k", b"", "Connection: close", length=len(body)): "bad-token",
+            put("/kv/k", b"", "Connection: close", token, length=len(body)): "body-too-large",
+            put("/kv/k?ttl=x", b"", token, length=len(body)).replace(b"/1.1", b"/1.0"): "bad-argument",
+        }.items():
+            with Client(port, head + body) as client:
+                assert client.problem() == problem
+                assert client.socket.recv(1) == b""
+
+
 def test_bodies_without_end(port: int) -> None:
     """A client that keeps sending after it was refused is disconnected."""
     with Client(port, put("/kv/k", length=2**40)) as client:
@@ -261,6 +276,31 @@ def test_malformed_requests(d: Dict, port: int) -> None:
             client.socket.shutdown(socket.SHUT_WR)
             client.ends()
     assert d == {}
+
+
+def test_no_error_repeats_a_credential(port: int) -> None:
+    """A token in a malformed line, in the wrong header or in the query doesn't appear in the response."""
+    queries = ["s3cret", "s3cret=", "token=s3cret", "token=s3cret x", "ttl=5?token=s3cret", "type=json;token=s3cret"]
+    reads = [b"/kv?limit=1", b"/kv?consistency=local", b"/watch?after=1"]
+    for sent in (
+        put("/kv/k", b"", "Authorization : Bearer s3cret"),
+        put("/kv/k", b"", "Authorization: Bearer 's3cret\0"),
+        put("/kv/k", b"", 'If-Match: "1"', " Authorization: Bearer s3cret"),
+        put("http://ann:s3cret@localhost/kv/k"),
+        b"PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\nBearer s3cret\r\n",
+        *(put(f"/kv/k?{query}") for query in queries),
+        *(GET.replace(b"/kv/k", target + b"?token=s3cret") for target in reads),
+    ):
+        with Client(port, sent) as client:
+            status, body = client.answer()
+        assert status in (400, 421) and b"s3cret" not in body, sent
+
+
+def test_a_silent_client_above_the_limit_is_refused(hurried: None, monkeypatch: pytest.MonkeyPatch, port: int) -> None:
+    """Above the connection limit, the server waits only briefly for a request."""
+    monkeypatch.setattr("replidict.http.connection.MAX_CONNECTIONS", 0)
+    with Client(port) as client:
+        assert client.problem() == "busy"
 
 
 def test_too_many_connections(monkeypatch: pytest.MonkeyPatch, port: int, caplog: pytest.LogCaptureFixture) -> None:

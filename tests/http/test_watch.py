@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import time
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 
 from replidict import Options, ReplicatedDict
 from replidict.http import streams
+from replidict.testing import Cluster
 from tests.support.clusters import Dict, wait_until
 from tests.support.event_source import EventSource
 from tests.support.http import OPTIONS, clients, request, serving
@@ -78,6 +80,55 @@ def test_lost_history_is_reported(tmp_path: Path) -> None:
             d.update(dict.fromkeys("abcd", 0))  # more than the history holds
             assert source.event() == ("history-lost", {"oldest": 11, "current": 11})
             assert source.event() is None
+
+
+@pytest.mark.parametrize(
+    ("cause", "status", "name"),
+    [
+        ("history", 410, "history-lost"),
+        ("close", 503, "closed"),
+        ("streams.MAX_WATCHES", 503, "busy"),
+        ("connection.MAX_CONNECTIONS", 503, "busy"),
+    ],
+)
+def test_a_reconnection_gets_an_event_instead_of_a_refusal(tmp_path, monkeypatch, cause, status, name):
+    """An `EventSource` that reconnects gets an event without an id. Every other client gets the status."""
+    monkeypatch.setattr("replidict.http.connection.CHECK_SECONDS", 1000.0)
+    headers = {"Last-Event-ID": "0", "Accept": "text/event-stream"}
+    others = [{"Last-Event-ID": "0"}, {"Accept": "text/event-stream"}, headers | {"Authorization": "Bearer x"}]
+    options = Options(durability="process", history_entries=3)
+    with ReplicatedDict(tmp_path / "d", options=options) as d, serving(d) as (port, _):
+        assert request(port, "GET", "/watch?unknown=1", headers=headers)[0] == 400
+        if cause == "history":
+            d.update(dict.fromkeys("abcd", 0))
+        elif cause == "close":
+            d.close()
+        else:
+            monkeypatch.setattr(f"replidict.http.{cause}", 0)
+        answer, body = request(port, "GET", "/watch", headers=headers)
+        assert answer == 200 and body.startswith(f"event: {name}\ndata: ".encode()) and b"\nid:" not in body
+        assert {request(port, "GET", "/watch?after=0", headers=other)[0] for other in others} == {status}
+        assert request(port, "GET", "/kv/absent", headers=headers)[0] in (404, 503)
+
+
+@pytest.mark.slow
+def test_a_watch_outlasts_an_election_but_ends_on_a_cut_off_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only a node that stays without a majority ends its watches. Its `/live` keeps reporting."""
+    monkeypatch.setattr(streams, "HEARTBEAT_SECONDS", 0.01)
+    with Cluster() as cluster:
+        leader = cluster.leader()
+        watched, other = {0, 1, 2} - {leader}
+        with serving(cluster[watched]) as (port, _), EventSource(port, path="/live") as live:
+            with EventSource(port) as watch:
+                cluster.partition([leader], [watched, other])
+                revision = cluster[other].set("k", 1)
+                assert watch.message()["revision"] == revision
+            monkeypatch.setattr(streams, "CONFIRM_SECONDS", 0.0)
+            with EventSource(port) as watch:
+                cluster.partition([leader, other], [watched])
+                assert "cut off" in list(watch._lines)[-2]
+            ended = time.time()
+            wait_until(lambda: live.message()["now"] > ended, "/live still reports")
 
 
 def test_arguments(port: int) -> None:

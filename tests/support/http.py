@@ -7,6 +7,7 @@ import json
 import socket
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
@@ -148,3 +149,10 @@ def request(
         client.request(method, path, body, headers or {})
         response = client.getresponse()
         return response.status, response.read()
+
+
+def manual_block(text: str) -> str:
+    """Return the example in the HTTP reference that contains this text."""
+    page = (Path(__file__).parents[2] / "docs/reference/http.md").read_text(encoding="utf-8")
+    [block] = [block for block in page.split("```")[1::2] if text in block]
+    return block.partition("\n")[2]

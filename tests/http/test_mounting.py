@@ -1,0 +1,62 @@
+"""The API alone and inside other applications: root paths, and writes from other sites."""
+
+from __future__ import annotations
+
+from itertools import product
+
+import pytest
+from starlette.applications import Starlette
+from starlette.responses import Response
+from starlette.routing import Mount
+from starlette.testclient import TestClient
+
+from replidict.http import asgi
+from tests.support.http import BASE, assert_problem, client_of, manual_block, request
+from tests.support.http import port as port
+
+
+def in_starlette(store, prefix):
+    return Starlette(routes=[Mount(prefix, store)])
+
+
+def in_django(store, prefix):
+    names = {}
+    exec(manual_block("def with_replidict"), names)
+    return names["with_replidict"](Response(status_code=404), store, prefix)
+
+
+@pytest.mark.parametrize(("mount", "prefix"), [(None, ""), (in_starlette, "/kv"), (in_django, "/replidict")])
+@pytest.mark.parametrize(("root", "in_path"), [("/api/v1", "/api/v1"), ("/api/v1", ""), ("/health", "")])
+def test_a_root_path_changes_no_key_or_route(d, mount, prefix, root, in_path):
+    """uvicorn puts its root path in front of the path, and other servers don't."""
+    store = asgi(d, token="token")
+    client = TestClient(mount(store, prefix) if mount else store, root_path=root)
+    base = in_path + prefix
+    assert [client.get(base + path).status_code for path in ("/", "/healthz", "/kv")] == [200, 200, 401]
+    client.headers["Authorization"] = "Bearer token"
+    for key in ("staging/database", "kv/a%2Fb", ""):
+        assert client.put(f"{base}/kv/{key}").status_code == 204
+    assert client.put(f"{base}/kv%2Fa/b").status_code == 404
+    assert list(d) == ["staging/database", "kv/a/b", ""]
+
+
+def test_other_sites_can_not_write_to_the_server(d, port):
+    """Without a token, only programs and the server's own pages may write. Links from other sites still work."""
+    for site, mode in product(["cross-site", "same-site"], ["no-cors", "cors", "navigate"]):
+        headers = {"Sec-Fetch-Site": site, "Sec-Fetch-Mode": mode}
+        for path in ("/kv/k?increment=1", "/transaction"):
+            assert request(port, "POST", path, headers=headers)[0] == 403
+        assert request(port, "GET", "/", headers=headers)[0] == 200
+    for headers in ({}, {"Sec-Fetch-Site": "same-origin", "Origin": "https://proxy.example"}):
+        assert request(port, "POST", "/kv/k?increment=1", headers=headers)[0] == 200
+    assert d == {"k": 2}
+
+
+def test_other_sites_write_with_a_token_or_through_an_application(d):
+    """A mounted API leaves CORS requests to its application, and a token allows a write from anywhere."""
+    foreign = {"Sec-Fetch-Site": "cross-site"}
+    mounted = TestClient(in_starlette(asgi(d), "/store"), f"{BASE}/store", headers=foreign)
+    assert_problem(mounted.post("/kv/k?increment=1", headers={"Sec-Fetch-Mode": "no-cors"}), "access-denied")
+    assert mounted.post("/kv/k?increment=1", headers={"Sec-Fetch-Mode": "cors"}).text == "1"
+    with client_of(d, token="token") as client:
+        assert client.post("/kv/k?increment=1", headers=foreign | {"Authorization": "Bearer token"}).text == "2"
