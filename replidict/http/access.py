@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import re
 from collections.abc import Hashable
 from functools import partial
 from typing import Any
@@ -43,7 +44,7 @@ from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.threads import clock
 from replidict.security import is_loopback
 from replidict.status import LockInfo, Shown, without_digest
-from replidict.token_keys import parse_token
+from replidict.token_keys import PREFIX, parse_token
 
 PROBES = {"/healthz", "/readyz"}
 
@@ -51,6 +52,8 @@ FOLDER = "/page/"
 """The path under which the files of the status page are served."""
 
 TOKEN_ROUTES = {"/kv", "/kv/{key}", "/transaction", "/watch", "/live", "/status", "/members", "/locks", "/metrics"}
+
+TOKEN_MIN_BYTES = 8
 
 LOOKUP_WITHIN = 5.0
 """How long it may take to look up an access token, in seconds."""
@@ -63,6 +66,7 @@ NOT_FOR_THE_PORT = (
     "instead: it then also accepts all access tokens, and limits each to its prefixes"
 )
 
+_ACCESS_TOKEN = re.compile(PREFIX + "[0-9a-f]{16}_")
 _CALLER = "replidict.caller"
 _CHALLENGE = 'Bearer realm="replidict"'
 
@@ -180,7 +184,7 @@ class Guard:
                 await problem.response(is_reconnection(scope))(scope, receive, send)
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Authenticate a request, and run the application on behalf of its caller."""
+        """Authenticate a request, run the application on behalf of its caller, and answer an expected error."""
         try:
             caller = Caller(self._dict, self._log, self._responses, await self._authenticate(scope))
             scope[_CALLER] = caller
@@ -188,16 +192,17 @@ class Guard:
             if route_of(path) not in TOKEN_ROUTES and _has_route(scope):
                 caller.check(Touch("cluster", f"use the path {brief(path)}"))
             caller.check_room()
+            if caller.token_id is not None:
+                send = partial(self._responses.send, caller.token_id, send)
+            reset_token = acting_for.set(caller.token_id)
+            try:
+                await self._app(scope, receive, send)
+            finally:
+                acting_for.reset(reset_token)
         except (Problem, ReplidictError) as error:
-            await problem_of(error).response()(scope, receive, send)
-            return
-        if caller.token_id is not None:
-            send = partial(self._responses.send, caller.token_id, send)
-        reset_token = acting_for.set(caller.token_id)
-        try:
-            await self._app(scope, receive, send)
-        finally:
-            acting_for.reset(reset_token)
+            problem = problem_of(error)
+            _hide_tokens(problem, Headers(scope=scope))
+            await problem.response(is_reconnection(scope))(scope, receive, send)
 
     async def _authenticate(self, scope: Scope) -> TokenRecord | None:
         """Return the access token of a request, or None if it needs none. Raises `Problem` if it is refused."""
@@ -243,6 +248,24 @@ def _check_local(scope: Scope, headers: Headers) -> None:
     may_be_allowed = headers.get("Sec-Fetch-Mode") == "cors" and scope["app"].state.may_be_wrapped
     if scope["method"] in ("POST", "PUT", "DELETE") and is_foreign and not may_be_allowed:
         raise Problem("access-denied", "a page of another site may write only with a token: give the server one")
+
+
+def _hide_tokens(problem: Problem, headers: Headers) -> None:
+    """Keep an error from repeating an access token, or the request's own token, as part of a key or a name.
+
+    Messages shorten long keys, so either end of a token counts. The server's token is not searched for unless the
+    request has sent it: a client could guess it from what is hidden.
+    """
+    sent = headers.get("Authorization", "").partition(" ")[2].strip()
+    ends = (sent[:16], sent[-16:]) if len(sent) >= TOKEN_MIN_BYTES else ()
+
+    def has_token(text: str) -> bool:
+        return any(end in text for end in ends) or _ACCESS_TOKEN.search(text) is not None
+
+    if has_token(problem.body["detail"]):
+        problem.body["detail"] = "the details would repeat a token: send tokens only in the Authorization header"
+    if "keys" in problem.body:
+        problem.body["keys"] = [key for key in problem.body["keys"] if not has_token(key)]
 
 
 def _has_route(scope: Scope) -> bool:

@@ -139,13 +139,11 @@ def _of_starlette(error: HTTPException) -> Response:
 async def _handle(_request: Request, error: Exception) -> Response:
     if isinstance(error, HTTPException):
         return _of_starlette(error)
-    if isinstance(error, errors.ReplidictError | Problem):
-        return problem_of(error).response()
     if isinstance(error, ClientDisconnect):
         return Problem("malformed-request", "the client hung up before its request was complete").response()
     return Problem("internal", "an unexpected error has occurred: see the node's log").response()
 
 
-HANDLERS = dict.fromkeys([HTTPException, errors.ReplidictError, Problem, ClientDisconnect, Exception], _handle)
+HANDLERS = dict.fromkeys([HTTPException, ClientDisconnect, Exception], _handle)
 """Starlette's `exception_handlers`. Expected errors are listed explicitly: an error that matches only `Exception` is
-re-raised by Starlette, and then logged."""
+re-raised by Starlette, and then logged. `Guard` answers a `Problem` or an error of the dict."""

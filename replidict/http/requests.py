@@ -116,9 +116,9 @@ def parameters_of(request: Request, known: set[str]) -> dict[str, str]:
     parameters: dict[str, str] = {}
     for name, value in pairs:
         if name not in known:
-            allowed = f"this request takes {', '.join(sorted(known))}" if known else "this request takes none"
-            shown = f" {name!r}" if _PLAIN_NAME.fullmatch(name) else ""
-            raise Problem("bad-argument", f"unknown parameter{shown}: {allowed}")
+            allowed = ", ".join(sorted(known)) or "none"
+            shown = f" {name!r}" if known and _PLAIN_NAME.fullmatch(name) else ""
+            raise Problem("bad-argument", f"unknown parameter{shown}: this request takes {allowed}")
         if name in parameters:
             raise Problem("bad-argument", f"{name} is given twice")
         parameters[name] = value

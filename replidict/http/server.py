@@ -20,7 +20,7 @@ from typing_extensions import override
 from replidict.api.internals import let_attach, read_certificates
 from replidict.api.replicated_dict import ReplicatedDict, ServedDict
 from replidict.errors import ReplidictError, SecurityError, StorageError
-from replidict.http.access import NOT_FOR_THE_PORT
+from replidict.http.access import NOT_FOR_THE_PORT, TOKEN_MIN_BYTES
 from replidict.http.app import asgi
 from replidict.http.connection import ACCEPTS_AT_ONCE, HEAD_BYTES, LimitedConnection
 from replidict.http.shutdown import FORCED, ShutdownDeadline
@@ -54,7 +54,6 @@ GRACE_SECONDS = 10
 
 BACKLOG = 2048
 """The largest number of connections that may wait to be accepted."""
-TOKEN_MIN_BYTES = 8
 
 
 def listening(address: str) -> socket.socket:

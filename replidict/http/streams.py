@@ -41,7 +41,7 @@ from replidict.http.access import Caller, caller_of
 from replidict.http.limits import Bulkhead
 from replidict.http.prefixes import LargestPrefixes, prefix_rows
 from replidict.http.problems import EVENT_STREAM, STREAM_HEADERS, Problem, problem_of
-from replidict.http.requests import is_reconnection, json_of, parameters_of
+from replidict.http.requests import json_of, parameters_of
 from replidict.http.values import StoredValues
 from replidict.runtime.shares import Shares
 from replidict.status import LockInfo, Member, ProgramInfo, Quota, Status, Usage, busiest_first
@@ -120,12 +120,6 @@ class Watches:
 
     async def watch(self, request: Request) -> Response:
         """GET /watch: open a stream of the changes that the caller may see, after a revision or from now on."""
-        try:
-            return await self._open(request)
-        except (Problem, ReplidictError) as error:
-            return problem_of(error).response(is_reconnection(request.scope))
-
-    async def _open(self, request: Request) -> Response:
         parameters = parameters_of(request, {"prefix", "after"})
         after = _revision_of(request.headers.get("Last-Event-ID", parameters.get("after")))
         if request.method == "HEAD":

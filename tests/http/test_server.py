@@ -23,8 +23,9 @@ from replidict.http.connection import LimitedConnection
 from replidict.http.problems import Problem
 from replidict.http.server import HttpServer, _Signals, check_protected, listening, token_of
 from replidict.runtime.logging_thread import LogThrottle
+from replidict.token_keys import new_token
 from tests.support.clusters import Dict, free_addresses, open_member, wait_until
-from tests.support.http import OPTIONS, Client, clients, path_of, request, serving
+from tests.support.http import OPTIONS, Client, client_of, clients, path_of, request, serving
 from tests.support.http import port as port
 from tests.support.platforms import has_ipv6
 
@@ -294,6 +295,28 @@ def test_no_error_repeats_a_credential(port: int) -> None:
         with Client(port, sent) as client:
             status, body = client.answer()
         assert status in (400, 421) and b"s3cret" not in body, sent
+
+
+@pytest.mark.parametrize("token", ["sesameOK", "0123456789abcdef" * 6])
+def test_no_error_repeats_a_token_in_a_key_or_name(d: Dict, token: str) -> None:
+    """Errors hide the request's own token and any access token, even if they would show only a part of it."""
+    with client_of(d, token=token) as client:
+        assert token[:8] not in client.get(f"/?{token}=").text
+        client.headers["Authorization"] = f"Bearer {token}"
+        for secret in (token, new_token()):
+            compare = [{"key": key, "revision": 99} for key in ("plain", secret)]
+            conflict = client.post("/transaction", json={"operations": [], "compare": compare})
+            assert conflict.json()["keys"] == ["plain"]
+            for response in (
+                conflict,
+                client.get(f"/kv/k&token={secret}"),
+                client.get(f"/watch?{secret}="),
+                client.post("/transaction", json={secret: 1}),
+                client.post("/transaction", json={"operations": [{"op": secret}]}),
+            ):
+                assert response.is_client_error and secret[:8] not in response.text
+        assert "'plain'" in client.get("/kv/plain").text
+        assert "'prefx'" in client.get("/kv?prefx=").text
 
 
 def test_a_silent_client_above_the_limit_is_refused(hurried: None, monkeypatch: pytest.MonkeyPatch, port: int) -> None:
