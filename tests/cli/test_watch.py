@@ -193,6 +193,25 @@ def test_a_node_that_is_cut_off_is_avoided(tmp_path: Path, monkeypatch: pytest.M
         assert done.stdout == "1\n", done.stderr
 
 
+@pytest.mark.slow
+def test_a_watch_reports_a_lost_majority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A watch on the last node of a cluster doesn't look healthy."""
+    monkeypatch.setattr("replidict.client.rpc.CHECK_EVERY", 0.0)
+    with cluster(tmp_path, timeout=60) as nodes:
+        last = leader_of(nodes)
+        moved = Mock()
+        changes = follow(lambda to="": connected(to or address(last)), key=None, prefix=None, after=None, moved=moved)
+        with closing(changes):
+            next(changes)
+            for node in nodes:
+                if node is not last:
+                    node.close()
+            moved.side_effect = KeyboardInterrupt
+            with pytest.raises(KeyboardInterrupt):
+                list(changes)
+        assert "no reachable node is up to date" in moved.call_args.args[0]
+
+
 def test_a_watch_says_when_no_node_is_current(monkeypatch: pytest.MonkeyPatch) -> None:
     """A watch that can't leave its cut-off node says so, once for each outage."""
     monkeypatch.setattr("replidict.client.rpc.CHECK_EVERY", 0.0)
