@@ -405,7 +405,8 @@ class Endpoints:
 def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None = None) -> Starlette:
     """Return an ASGI application that serves the dict over HTTP, with its status page.
 
-    Serve it on its own, or mount it in another application.
+    Serve it on its own, or mount it in another application. If a proxy strips the server's root path, don't use a root
+    path that the remaining paths begin with, such as `/kv`: except under uvicorn, it would be removed twice.
 
     If `d` is a sub-dict, an access token's prefixes still apply to the full keys. If `d` was itself connected with a
     token, no access tokens are accepted.
@@ -413,6 +414,12 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
     While the cluster has access tokens, an int of over 524,288 bits gets a 406, because converting it would pause the
     node. An increment with such a result is still applied. With a partial copy, that limit applies only to clients that
     send an access token.
+
+    An event of `/live` has `status`, `members`, `disk_bytes`, the counts of the last five minutes in `recent`, up to
+    200 `locks`, `queues` and `schedules`, up to 50 `failed_jobs`, and the totals `queue_count` and `failed_job_count`.
+    `prefixes` has the 12 largest prefixes and the 12 fullest quotas. Counting keys takes at most 2% of the time, so on
+    a large dict the sizes are minutes old (`prefixes_as_of`). `clients` has up to 50 of this node's programs. Their
+    total, `client_count`, is null if they can't be listed, for instance with an access token.
 
     Args:
         d: The dict, or an `AsyncDict`. The caller must close it. A sub-dict with a `type` is served as the plain data
