@@ -110,7 +110,7 @@ class Schedule(BaseSchedule):
 
     When daylight saving time begins or ends, a job with a fixed time still runs once that day. If 2:30 is skipped, the
     job is due at 3:00. If 2:30 occurs twice, the job is due the first time. An expression that has `*` as its hour or
-    minute, or that has six fields, simply follows the clock.
+    minute simply follows the clock. A field for the second changes none of this.
 
     A view with `type=` leaves the schedule's record out of its listings and watches.
 

@@ -16,6 +16,7 @@ from replidict.errors import brief, reraise_signal
 from replidict.options import Seconds
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+MINUTE = timedelta(minutes=1)
 
 SHORTEST = 0.001
 """The minimum of `every`, in seconds."""
@@ -52,10 +53,15 @@ class DueTimes:
             return EPOCH + ((time - EPOCH) // self._every + 1) * self._every
         from cronsim import CronSim, CronSimError  # most programs never need it
 
+        # cronsim handles daylight saving time only with five fields, so the second is found separately.
+        fields = self._cron.split()
+        seconds = fields.pop(0) if len(fields) == 6 else "0"
         try:
-            for each in CronSim(self._cron, time.astimezone(self.zone)):
-                # During the hour that is repeated in autumn, cronsim may begin with a time of the hour before.
-                if (due := each.astimezone(UTC)) > time:
+            for each in CronSim(" ".join(fields), (time - MINUTE).astimezone(self.zone)):
+                minute = each.astimezone(UTC)
+                due = next(CronSim(f"{seconds} * * * * *", max(time, minute - timedelta.resolution)))
+                # This minute may have no due second left, or lie in the first of the two hours that autumn repeats.
+                if due < minute + MINUTE:
                     return due
         except CronSimError as error:
             raise ValueError(

@@ -24,11 +24,14 @@ def utc(text):
         ("30 * * * *", "2027-10-31 00:00", ["10-31 00:30", "10-31 01:30", "10-31 02:30"]),
     ],
 )
-def test_daylight_saving_time(cron, start, expected):
-    """A fixed time is due once a day, even if it is skipped or repeated. An hourly one is due every hour."""
-    times = DueTimes(cron, None, "Europe/Berlin")
-    time = utc(start)
-    assert [f"{(time := times.after(time)):%m-%d %H:%M}" for _ in expected] == expected
+@pytest.mark.parametrize(("field", "seconds"), [("", [0]), ("0", [0]), ("5,59", [5, 59]), ("*/30", [0, 30])])
+def test_daylight_saving_time(cron, start, expected, field, seconds):
+    """A fixed time is due once a day, even if it is skipped or repeated. An hourly one is due every hour. A field for
+    the second only chooses among the seconds of those minutes."""
+    times = DueTimes(f"{field} {cron}", None, "Europe/Berlin")
+    time = utc(start) + timedelta(minutes=1)
+    expected = [f"{minute}:{second:02}" for minute in expected for second in seconds]
+    assert [f"{(time := times.after(time)):%m-%d %H:%M:%S}" for _ in expected] == expected
 
 
 @pytest.mark.parametrize("cron", ["30 2 * * *", "*/20 * * * *", "0,1,59 1-3 * * *"])
