@@ -19,7 +19,7 @@ library reserves 64 MiB for each thread."""
 LIMIT_KEPT = 60.0
 """How long `memory_left` relies on the limit of the control group, in seconds. A container can be resized."""
 
-_LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
+_LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes", "memory.stat")}
 
 
 def memory_limit() -> int | None:
@@ -66,7 +66,9 @@ def cgroup_limits(process: Path = Path("/proc/self")) -> Iterator[int]:
         return
     for file in _limit_files(_memory_groups(group_lines), mount_lines):
         with ignoring(OSError, ValueError):  # the file is absent, or says "max"
-            yield int(file.read_text())
+            # In version 1, this line of memory.stat also covers the parents that a container can't see.
+            text = file.read_text().rpartition("hierarchical_memory_limit")[2]
+            yield int(text.partition("\n")[0])
 
 
 def _memory_groups(lines: list[str]) -> dict[str, PurePosixPath]:

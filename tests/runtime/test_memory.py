@@ -30,6 +30,8 @@ V1_FILE = "memory.limit_in_bytes"
         ("3:cpu:/x\n2:memory:/a/b\n0::/", "/", V1, {f"a/b/{V1_FILE}": "9", V1_FILE: "7"}, [9, 7]),
         ("2:memory:/docker/id", "/docker/id", V1, {V1_FILE: "500"}, [500]),
         ("2:memory:/", "/docker/id", V1, {V1_FILE: "500"}, [500]),
+        ("2:memory:/a/b", "/a/b", V1, {"memory.stat": "rss 1\nhierarchical_memory_limit 7\ntotal_rss 2"}, [7]),
+        ("2:memory:/a/b", "/a/b", V1, {"memory.stat": "rss 1"}, []),
         ("0::/a", "/", "tmpfs tmpfs rw", {"a/memory.max": "500"}, []),
     ],
 )  # fmt: skip
