@@ -67,6 +67,8 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
     kind = "follower"
     position: int = 0
     """The reader continues after the entry with this number."""
+    _backlog: Series | None = None
+    """With `after=0`, the stream as it was when the reader began."""
 
     def __init__(self, core: DictCore[Any, V], prefix: str, after: int | None, wake: Callable[[], object]) -> None:
         super().__init__(core, wake)
@@ -84,6 +86,7 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
             self.position = self._last()
         elif after == 0:
             self.position = self._oldest() - 1
+            self._backlog = self._last_series
         else:
             self.position = after
             self._check_if_ahead(after, self._last)
@@ -165,25 +168,42 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         return entry
 
     def _after_gap(self, number: int, last: int) -> Entry[V] | None:
-        """Handle the missing entry `number`. Returns the next entry if the number was skipped, as after a restore.
+        """Handle the missing entry `number`. Returns the next entry if the number can be skipped, as after a restore.
         Returns None if the entry has not been appended yet. Raises `HistoryLost` if it was removed."""
         if last < number:
             return None
-        series = self._series()
         oldest = self._oldest(self.position)
+        series = self._series()
         # A stream records the ranges that it has skipped. Among imported entries, every gap counts as skipped.
-        skipped_to = oldest - 1 if series is None else dict(series.gaps).get(number)
+        skipped_to = oldest - 1 if series is None else self._deleted_to(series, oldest) or dict(series.gaps).get(number)
         # A follower that has just resumed after a number gets the error, because it may have read entries that a
         # restore has lost.
         if self._skips_gaps and skipped_to is not None:
             self.position = skipped_to
             return self._next()
+        if series is None or any(first <= number <= end for first, end in series.gaps):
+            why = "The stream has skipped that number, as it does after a restore, a revert or an import"
+        elif number < series.oldest:
+            why = "If stream(..., keep=...) has dropped it, keep more"
+        else:
+            why = "Its key was deleted or reverted, or has expired"
         raise HistoryLost(
-            f"entry {number} of the stream {self.prefix!r} was removed before it was read here. The next one that is "
-            f"left is {oldest}: continue with follow(after={oldest - 1}), or keep more with stream(..., keep=...)",
+            f"entry {number} of the stream {self.prefix!r} was removed before it was read here. {why}. The next entry "
+            f"is {oldest}: continue with follow(after={oldest - 1})",
             oldest,
             last,
         )
+
+    def _deleted_to(self, series: Series, next_number: int) -> int | None:
+        """If the entries after `position` were deleted from the backlog, return the number of the last of them."""
+        backlog = self._backlog
+        if backlog is None or self.position >= backlog.last:
+            return None
+        dropped_by_keep = range(max(backlog.oldest, self.position + 1), min(series.oldest, next_number))
+        # `series` is updated only after `keep` has removed the keys, and not by `clear`. Both remove older entries too.
+        if dropped_by_keep or self._find(key_of(self.prefix, self.position)) is None:
+            return None
+        return min(next_number - 1, backlog.last)
 
 
 class RemoteEntryReader(EntryReader[V]):
@@ -208,7 +228,9 @@ class RemoteEntryReader(EntryReader[V]):
 
     def _fetch(self, since: int | None = None, *, linearizable: bool = False) -> None:
         self._arm()
-        self._pending_read = QueryRead(self._wake, ReadEntries(self.prefix, self.position, PAGE, since), linearizable)
+        is_in_backlog = self._backlog is not None and 0 < self.position < self._backlog.last
+        after = self.position - 1 if is_in_backlog else self.position  # `_deleted_to` looks up the last entry again
+        self._pending_read = QueryRead(self._wake, ReadEntries(self.prefix, after, PAGE, since), linearizable)
         self._copy.reads.submit(self._pending_read)
 
     @override
@@ -277,6 +299,7 @@ class RemoteEntryReader(EntryReader[V]):
         self.position = self._oldest() - 1 if wants_all_entries else self._page.position
         self._reached = self._last() if self.position > self._last() else None
         self._last_series = self._series()
+        self._backlog = self._last_series if wants_all_entries else None
         self._knows_start = True
 
     @override
@@ -426,7 +449,7 @@ class Stream(BaseStream[V]):
 
     Each entry is stored under an ordinary key: the prefix, followed by the entry's number in 16 digits. The number of a
     removed entry is not used again until the stream is destroyed. The numbers have no gaps, unless a backup was
-    restored, the cluster was recovered, or a program has set such a key directly. Created by `ReplicatedDict.stream`.
+    restored, the cluster was recovered, or a program has set or deleted such a key. Created by `ReplicatedDict.stream`.
 
     After a restore, the numbers of streams and queues skip ahead by about a million, past those that were given out
     since the backup. A reader that was ahead of the backup gets `HistoryLost` too. Numbers can still repeat if more
@@ -438,7 +461,7 @@ class Stream(BaseStream[V]):
     @overload
     def append(self, value: V, t: Transaction[Any, Any]) -> None: ...
     def append(self, value: V, t: Transaction[Any, Any] | None = None, *, timeout: Seconds | None = None) -> int | None:
-        """Append a value. If the stream then has more than `keep` entries, the oldest ones are removed.
+        """Append a value. Entries that are then older than the newest `keep` numbers are removed.
 
         Args:
             value: The value.
@@ -492,9 +515,9 @@ class Stream(BaseStream[V]):
         or on another node, pass the number of the last entry that you have handled as `after`.
 
         Args:
-            after: Start after the entry with this number. Pass 0 to start with the oldest remaining entry, or None
-                to start with the next entry that reaches this node. After a restart, None also yields the entries that
-                the node missed, unless you call `wait_ready` first.
+            after: Start after the entry with this number. Pass 0 to start with the entries that `read` returns, without
+                deleted ones, or None to start with the next entry that reaches this node. After a restart, None also
+                yields the entries that the node missed, unless you call `wait_ready` first.
 
         Returns:
             A `Following`: an iterator over `Entry` objects, with the methods `next(timeout)` and `close()`. It is also

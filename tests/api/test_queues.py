@@ -414,7 +414,7 @@ def test_a_slow_follower_gets_history_lost(d: Dict) -> None:
     with stream.follow() as entries:
         for n in range(5):
             stream.append(n)
-        with pytest.raises(HistoryLost, match=r"entry 1 .* was removed before") as lost:
+        with pytest.raises(HistoryLost, match=r"entry 1 .* was removed before.* keep more") as lost:
             next(entries)
     assert lost.value.oldest == 4
     for after in (lost.value.oldest - 1, 0):  # 0 means from the oldest entry that is kept
@@ -435,6 +435,50 @@ def test_a_slow_follower_gets_history_lost(d: Dict) -> None:
         next(entries)
 
 
+def test_a_new_follower_skips_deleted_entries(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`follow(after=0)` yields what `read` returns, wherever the gaps are. A follower that resumes is told of them, and
+    so is one that misses a later entry."""
+    monkeypatch.setattr(streams, "PAGE", 2)
+    stream = d.stream("s/")
+    stream.append(1)
+    d.update({f"s/{n:016}": n for n in (2, 3, 4, 5, 6, 20, 21, 22)})
+    d.delete_many([f"s/{n:016}" for n in (1, 3, 5, 20, 22)])
+    with stream.follow(after=0) as entries:
+        stream.append(23)
+        d.delete(f"s/{stream.append(24):016}")
+        assert [next(entries).value for _ in range(5)] == [2, 4, 6, 21, 23]
+        with pytest.raises(HistoryLost, match="entry 24 "):
+            next(entries)
+    with stream.follow(after=2) as entries, pytest.raises(HistoryLost, match=r"was deleted.*follow\(after=3\)$"):
+        next(entries)
+
+
+def test_a_new_follower_is_told_if_its_backlog_is_cleared(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The stream's counter doesn't show that, nor does it while `keep` is removing keys."""
+    monkeypatch.setattr(streams, "PAGE", 2)
+    stream = d.stream("s/")
+    for n in range(3):
+        stream.append(n)
+    with stream.follow(after=0) as entries:
+        assert [next(entries).value, next(entries).value] == [0, 1]
+        d.clear()
+        with pytest.raises(HistoryLost, match="entry 3 "):
+            entries.next(timeout=60)
+
+
+def test_a_new_follower_reads_imported_entries_with_many_gaps(d: Dict) -> None:
+    """A stream doesn't record so many gaps, and `keep` spares those entries. What it drops after them is reported."""
+    numbers = list(range(1, 220, 2))
+    d.update({f"s/{n:016}": n for n in numbers})
+    stream = d.stream("s/", keep=1)
+    stream.append("dropped")
+    with stream.follow(after=0) as entries:
+        stream.append("kept")
+        assert [next(entries).number for _ in numbers] == numbers
+        with pytest.raises(HistoryLost, match=r"entry 220 .* keep more"):
+            next(entries)
+
+
 def test_numbers_are_not_given_again_after_a_restore(d: Dict, whole: Dict, tmp_path: Path) -> None:
     """After a restore, a stream doesn't reuse the numbers of the entries that were lost. A reader that had read such an
     entry gets `HistoryLost`, and other readers skip the gap."""
@@ -450,7 +494,7 @@ def test_numbers_are_not_given_again_after_a_restore(d: Dict, whole: Dict, tmp_p
         assert [entry.value for entry in restored.read()] == ["a", "b"] and len(restored) == 2
         with restored.follow(after=0) as entries:
             assert [next(entries).value, next(entries).value, entries.next(timeout=0)] == ["a", "b", None]
-        with restored.follow(after=2) as entries, pytest.raises(HistoryLost) as lost:
+        with restored.follow(after=2) as entries, pytest.raises(HistoryLost, match="after a restore") as lost:
             next(entries)
         assert lost.value.oldest == restored.last
         restored.append("c")
