@@ -35,7 +35,7 @@ from replidict.fsm.queues import DIGITS, JOB_BYTES, is_numbered
 from replidict.fsm.size.quotas import Account, QuotaRow, QuotaTable
 from replidict.fsm.size.weights import Weights, weights_at
 from replidict.fsm.state_machine import StateMachine
-from replidict.fsm.values.codec import without_label
+from replidict.fsm.values.codec import decode_key, without_label
 from replidict.fsm.values.equality import canonical_key, canonical_keys
 from replidict.local_copy.calls import Prepared
 from replidict.local_copy.waiting import Steps, Waiter
@@ -63,6 +63,10 @@ COUNT_TRIES = 5
 
 SLACK_MS = 2000
 """Deadlines that are this close count as equal. One that `revert` has written is late by the duration of that write."""
+
+_HAS_LEASE = "A key that has a lease now belongs to a running process: revert again when the lease has ended"
+_HAD_LEASE = "A key that had a lease doesn't come back: if you need it, read it with Archive.at, and set it"
+_EXPIRED = "A key that would have expired by now doesn't come back: if you need it, read it with Archive.at, and set it"
 
 
 class Reverted(NamedTuple):
@@ -106,12 +110,13 @@ class Reverting:
         self._keyspace = keyspace
         self._past = past
         self._past_now = past_now
+        self._left_out = defaultdict[str, list[bytes]](list)  # the keys that will still differ, by reason
         self.differences: list[Deviation] = []
         self.revision = 0
         """The dict's revision when the comparison began."""
 
     def compare(self, waiter: Waiter, seconds: float) -> Steps[Reverted]:
-        """Find the keys that differ."""
+        """Find the keys that differ, and warn of those that can't be reverted."""
         self._keyspace.check_access(Touch("prefix", self._keyspace.prefix, writes=False))
         prefix = self._keyspace.prefix
         self.revision = (yield from asking(waiter, Find([]), seconds, linearizable=True)).revision
@@ -123,12 +128,21 @@ class Reverting:
         yield from self._compare_present_keys(waiter, unmatched, seconds)
         now = self._past_now()
         for item in unmatched.values():
-            if self._can_come_back(item, now):
+            if reason := self._why_gone(item, now):
+                self._left_out[reason].append(item.key)
+            else:
                 self.differences.append(Deviation(item.key, item, None))
+        self._warn_of_left_out()
         self.differences.sort(key=Deviation.rank)
         added = sum(each.now is None for each in self.differences)
         deleted = sum(each.then is None for each in self.differences)
         return Reverted(added, len(self.differences) - added - deleted, deleted)
+
+    def _warn_of_left_out(self) -> None:
+        for reason, keys in self._left_out.items():
+            others = f" and {counted(len(keys) - 1, 'other key')}" if len(keys) > 1 else ""
+            logger.warning("revert leaves out %s%s. %s", brief(decode_key(keys[0])), others, reason)
+        self._left_out.clear()
 
     def _compare_present_keys(self, waiter: Waiter, unmatched: dict[Hashable, Item], seconds: float) -> Steps[None]:
         """Pass all present keys of the view to `_compare_rows`, a page at a time."""
@@ -160,6 +174,8 @@ class Reverting:
                 size += max(len(item.value), assumed_bytes * weight_of(row.key))
             elif row.lease is None:
                 self.differences.append(Deviation(row.key, None, row.revision))
+            else:
+                self._left_out[_HAS_LEASE].append(row.key)
             # Fetch the batch when it is full, and after the last row.
             if batch and (size >= READ_BYTES or row is rows[-1]):
                 yield from self._compare_values(waiter, batch, unmatched, seconds)
@@ -176,12 +192,13 @@ class Reverting:
         clock_offset = waiter.copy.cluster_clock.now() - now
         for row in rows:
             past_item = unmatched.pop(canonical_key(row.key))
-            if row.lease is not None:  # a key with a lease belongs to a running process, and is left alone
-                continue
             has_same_value = _same_value(past_item, row)
-            # A key that had a lease then, or would have expired by now, isn't restored. If it differs, delete it.
-            if not self._can_come_back(past_item, now):
-                if not has_same_value:
+            if row.lease is not None:
+                if not has_same_value or not self._why_gone(past_item, now):  # its value or its lease is new
+                    self._left_out[_HAS_LEASE].append(row.key)
+            elif reason := self._why_gone(past_item, now):
+                if not has_same_value:  # the earlier value can't come back, but the later one must go
+                    self._left_out[reason].append(row.key)
                     self.differences.append(Deviation(row.key, None, row.revision))
             elif not has_same_value or not self._has_same_expiry(waiter, past_item, row, clock_offset):
                 shrinks = len(past_item.value) < len(row.value)
@@ -198,11 +215,13 @@ class Reverting:
         """Return the wall-clock deadline of an earlier key, or 0 if it had none or the cluster can't keep it."""
         return self._past.coordination.leases.wall_deadline(item.position) if waiter.copy.keeps_wall_deadlines else 0
 
-    def _can_come_back(self, item: Item, now: int) -> bool:
-        """Whether an earlier key had no lease, and would not have expired by `now`."""
+    def _why_gone(self, item: Item, now: int) -> str | None:
+        """Return why an earlier key can't come back at the time `now`, or None if it can."""
         leases = self._past.coordination.leases
         expiring = leases.expiring.get(item.position)
-        return expiring is None or (expiring.lease is None and (leases.deadline(item.position) or 0) > now)
+        if expiring is not None and expiring.lease is not None:
+            return _HAD_LEASE
+        return None if expiring is None or (leases.deadline(item.position) or 0) > now else _EXPIRED
 
     def write(self, waiter: Waiter, seconds: float, progress: Callable[[float], None]) -> Steps[None]:
         """Write the differences. `seconds` is the timeout of each command."""
@@ -225,6 +244,7 @@ class Reverting:
                     "It is safe to revert again"
                 )
             raise
+        self._warn_of_left_out()
         affected_quotas = [quota for quota, _ in self._by_evicting_quota(waiter, quotas_before)]
         yield from quotas.warn_of_evictions(waiter, affected_quotas, "revert", seconds)  # others may have used the room
 
@@ -317,7 +337,9 @@ class Reverting:
                 return
             # Others have written these keys meanwhile, and may have given them a lease.
             rows = (yield from asking(waiter, Find(changed), seconds)).rows
-            leased_keys = {canonical_key(row.key) for row in rows if row.lease is not None}
+            leased_keys = {canonical_key(row.key): row.key for row in rows if row.lease is not None}
+            if leased_keys:
+                self._left_out[_HAS_LEASE] += leased_keys.values()
             part = [each for each in part if canonical_key(each.key) not in leased_keys]
             checks = []
 

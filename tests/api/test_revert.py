@@ -89,7 +89,7 @@ def test_jobs_and_streams_come_back(d, now):
     assert events.append("two") == 2 and [entry.value for entry in events.read()] == ["one", "two"]
 
 
-def test_a_key_that_gets_a_lease_meanwhile_is_left_alone(d, now):
+def test_a_key_that_gets_a_lease_meanwhile_is_left_alone(d, now, caplog):
     """If a key gets a lease between the comparing and the writing phase of `revert`, it is left alone. A key that is
     merely written in between is reverted."""
     d.update(leased=1, written=1)
@@ -101,6 +101,26 @@ def test_a_key_that_gets_a_lease_meanwhile_is_left_alone(d, now):
         d["written"] = 2
         core_of(d).run(plan.write, 60, lambda done: None)
         assert dict(d) == {"leased": 2, "written": 1}
+    assert "revert leaves out 'leased'. A key that has a lease now" in caplog.text
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_revert_says_what_it_leaves_out(d, now, monkeypatch, caplog, dry_run):
+    """Each reason gets one warning, which counts only the keys that differ."""
+    with d.lease(600) as lease:
+        d.set_many(dict.fromkeys(["ttl/gone", "ttl/replaced", "ttl/same"]), ttl=600)
+        d.set_many(dict.fromkeys(["had/gone", "had/replaced", "had/same", "has/changed"]), lease=lease)
+        d["has/same"] = 1
+        past = now()
+        d.delete_many(["ttl/gone", "had/gone"])
+        d.update({"ttl/replaced": 1, "had/replaced": 1})
+        d.set_many({"has/changed": 1, "has/new": 1, "has/same": 1}, lease=lease)
+        monkeypatch.setattr("replidict.api.archive.time", SimpleNamespace(time=lambda: time.time() + 1000))
+        assert d.revert(past, dry_run=dry_run) == (0, 0, 2)
+    had, has, expired = sorted(each for each in caplog.messages if each.startswith("revert leaves out"))
+    assert "'had/replaced' and 1 other key. A key that had a lease" in had
+    assert "'has/new' and 2 other keys. A key that has a lease now" in has
+    assert "'ttl/replaced' and 1 other key. A key that would have expired" in expired
 
 
 def test_a_full_dict_is_reverted(tmp_path, now):
