@@ -324,7 +324,7 @@ def _short_enough(data: bytes, options: Options) -> bytes:
     return data
 
 
-MEASURED_EXCESS = 16 * 1024 * 1024
+MEASURED_EXCESS = 1024 * 1024
 """A value that exceeds the limit by more bytes than this is not encoded in full, only to report its size."""
 
 

@@ -84,7 +84,7 @@ def test_a_file_at_the_limits():
 
 
 def test_a_huge_container_is_refused_before_it_is_encoded():
-    with pytest.raises(EncodingError, match="more than 10,000 items"):
+    with pytest.raises(EncodingError, match=r"at least 12,.* bytes, and the node takes 10,000"):
         encode_within({"a": [[object()] * 6000] * 2}, 10_000)
 
 

@@ -25,7 +25,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from replidict.errors import EncodingError, brief
-from replidict.fsm.values.codec import decode, decode_key, encode, encode_key, is_portable
+from replidict.fsm.values.codec import Oversized, decode, decode_key, encode, encode_key, is_portable, least_size
 from replidict.fsm.values.decoding import MAX_DEPTH
 from tests.support.values import (
     exactly_equal,
@@ -37,6 +37,33 @@ pytz: Any = import_module("pytz")  # neither package has type hints
 tz: Any = import_module("dateutil.tz")
 
 # Strategies for nested values of all supported types.
+
+
+@given(values)
+def test_a_value_that_just_fits_is_accepted(value: Any) -> None:
+    """Measuring never overestimates a value, even if it has the same parts several times."""
+    shared = [[value, bytes(300)]] * 2
+    data = encode(shared)
+    assert encode(shared, len(data)) == data
+    assert least_size(value, len(data)) <= len(encode(value))
+
+
+@pytest.mark.parametrize("part", [[None] * 10, 0.5, 2**63, "eight by", {"key": b"value"}])
+def test_an_oversized_value_is_refused_before_its_parts_are_converted(part: Any) -> None:
+    """Converting would find the unsupported first part."""
+    with pytest.raises(Oversized):
+        encode([object(), *[part] * 2000], 10_000)
+
+
+def test_shared_lists_are_measured_once() -> None:
+    """Visiting every part would never end. A list that contains itself still gets its own error."""
+    value: list[Any] = []
+    for _ in range(50):
+        value = [value, value]
+    assert least_size(value, 2**60) == 2**51 - 1
+    value[:] = [bytes(100), value, value]
+    with pytest.raises(EncodingError, match="contains itself"):
+        encode(value, 10_000)
 
 
 @given(values)

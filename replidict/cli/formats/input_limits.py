@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from replidict.errors import EncodingError
-from replidict.fsm.values.codec import encode
+from replidict.fsm.values.codec import Oversized, encode
 from replidict.fsm.values.decoding import MAX_DEPTH
 from replidict.messages.client_messages import LimitsAnswer
 from replidict.options import MiB
@@ -29,8 +29,6 @@ no limit."""
 
 TEXT_PER_BYTE = 10
 """An encoded byte takes at most about this many characters in JSON or in a Python literal."""
-
-_CONTAINERS = {list, tuple, set, frozenset, dict}
 
 
 def longest_entry(limits: LimitsAnswer) -> int:
@@ -67,17 +65,9 @@ def check_size(what: str, data: bytes, limit: int) -> bytes:
 
 
 def encode_within(value: Any, limit: int) -> bytes:
-    """Encode a value. Raises `EncodingError` if it is larger than the node's limit.
-
-    Encoding a container is slow, so the items are counted first. Each takes at least one byte.
-    """
-    containers = [value] if type(value) in _CONTAINERS else []
-    count = 0
-    while containers:
-        container = containers.pop()
-        count += len(container)
-        if count > limit:
-            raise EncodingError(f"the value has more than {limit:,} items, and the node takes {limit:,} bytes")
-        items = container.values() if type(container) is dict else container
-        containers += [item for item in items if type(item) in _CONTAINERS]
-    return check_size("value", encode(value), limit)
+    """Encode a value. Raises `EncodingError` if it is larger than the node's limit."""
+    try:
+        return check_size("value", encode(value, limit), limit)
+    except Oversized as error:
+        size = error.least_bytes
+        raise EncodingError(f"the value has at least {size:,} bytes, and the node takes {limit:,}") from None

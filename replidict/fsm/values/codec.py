@@ -370,6 +370,7 @@ def _to_msgpack_types(value: Any, most: int) -> Any:
     """
     stack = [_PartlyEncoded(list, (value,))]  # an outer list that holds only the value
     size = 0  # of the texts and bytes so far, plus one byte for each part
+    checkpoint = most // 8  # converting is slow, so a value that passes this size is measured first
     try:
         while True:
             top = stack[-1]
@@ -386,6 +387,10 @@ def _to_msgpack_types(value: Any, most: int) -> Any:
                 elif kind in _CONTAINERS:
                     if len(stack) > MAX_DEPTH:
                         raise _Refused(_TOO_DEEP)
+                    if size + len(part) > checkpoint:
+                        if (least := least_size(value, most)) > most:
+                            raise Oversized(least)
+                        checkpoint = sys.maxsize
                     stack.append(
                         _PartlyEncoded(kind, tuple(chain.from_iterable(part.items()) if kind is dict else part))
                     )
@@ -408,6 +413,41 @@ def _to_msgpack_types(value: Any, most: int) -> Any:
     except _Refused as refused:
         steps = [opened.step() for opened in stack[1:]]
         raise _Refused(refused.reason, [*steps, *refused.path]) from None
+
+
+def least_size(value: Any, most: int) -> int:
+    """Return a lower bound of a value's encoded size, much faster than `encode`. Counting stops above `most`."""
+    known: dict[int, tuple[int, object]] = {}  # by id, which stays unique because the container is kept
+
+    def measure(container: Any, room: int, depth: int) -> int:
+        if id(container) in known:
+            return known[id(container)][0]
+        if depth > MAX_DEPTH:
+            raise RecursionError
+        parts = (*container, *container.values()) if type(container) is dict else tuple(container)
+        size = len(parts)
+        for part in parts:
+            if size > room:
+                break
+            kind = type(part)
+            if kind is str or kind is bytes:
+                size += len(part)
+            elif kind is int:
+                size += part.bit_length() // 8
+            elif kind is float:
+                size += 8
+            elif kind in _CONTAINERS:
+                size += measure(part, room - size, depth + 1)
+        if size > 256:  # remembering smaller ones would take more memory than it saves time
+            known[id(container)] = (size, container)
+        return size
+
+    try:
+        return measure((value,), most, 0)
+    except RecursionError:  # `encode` needs no stack, and explains a value that is too deep
+        return 0
+    finally:
+        known.clear()  # `measure` refers to itself, so only the garbage collector would free the containers
 
 
 def _convert_leaf(value: Any, kind: type) -> Any:
