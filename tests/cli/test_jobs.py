@@ -65,6 +65,16 @@ def test_times_are_shown_in_the_zone_of_their_schedule(node):
         assert stdout_of(node, "jobs", "q/").endswith("T03:00:00+09:00\n")
 
 
+def test_importing_an_export_says_what_it_lacks(node, tmp_path):
+    """The hint appears for both formats, even without entries, as from an empty queue. Other files get none."""
+    (tmp_path / "lines").write_text(stdout_of(node, "export", "drained/"))
+    stdout_of(node, "export", "drained/", "--sqlite", tmp_path / "table")
+    for name in ("lines", "table"):
+        hint = run(node, "import", tmp_path / name).stderr
+        assert "job numbers can repeat" in hint and "replidict backup" in hint
+    assert run(node, "import", "-", given=b'{"a": 1}').stderr == ""
+
+
 def test_schedules_are_listed_and_survive_an_export(node, tmp_path):
     """`jobs` lists a queue's schedules apart from its jobs, also after an export and import. Control characters in a
     schedule's name are escaped."""

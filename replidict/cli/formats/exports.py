@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
+import click
 import msgspec
 
 from replidict.cli.formats.input_limits import TOO_DEEP, TOO_MANY_DIGITS, has_too_many_digits, is_cut_off
@@ -138,3 +139,14 @@ def read_export(lines: Iterable[tuple[int, str]]) -> Iterator[FileEntry]:
         raise InvalidFile(
             f"the end of the export is missing: its last line should be {json.dumps(END)}. Export it again", number
         )
+    hint_at_backup()
+
+
+def hint_at_backup() -> None:
+    """Say what an import can't bring back. `export` doesn't print this, because `docker exec -t` would put it into the
+    exported file."""
+    click.echo(
+        "Hint: an export lacks leases, locks, tokens, quotas, history, revisions and the counters of queues and "
+        "streams, so job numbers can repeat. To move a whole dict, use `replidict backup`.",
+        err=True,
+    )

@@ -17,7 +17,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
-from replidict.cli.formats.exports import entry_of, fields_of, from_line
+from replidict.cli.formats.exports import entry_of, fields_of, from_line, hint_at_backup
 from replidict.cli.formats.source import COPY_STORE, PICKLES, SQLITE, FileEntry, InvalidFile
 from replidict.cli.formats.tables import entry_of_row, existing_name
 from replidict.errors import ReplidictError, brief
@@ -135,6 +135,8 @@ class SourceTable:
                 except ValueError as error:
                     raise InvalidFile(f"row {self._rows_read:,}: {error}") from error
                 yield entry
+        if self._is_export:
+            hint_at_backup()
 
 
 def _exported_entry(row: dict[str, Any]) -> FileEntry:
