@@ -28,6 +28,7 @@ from replidict.local_copy.watch_history import Interest
 from replidict.messages.effects import Answer, Row
 from replidict.messages.queries import CountEntries, ReadEntries
 from replidict.options import Seconds
+from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.threads import in_node_thread
 
 
@@ -75,6 +76,7 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         self.prefix = prefix
         self._items = core.keyspace.whole.map
         self._last_series: Series | None = None  # the counter as last seen, to notice if the stream is destroyed
+        self._log = LogThrottle(f"the stream {prefix!r}")
         self._skips_gaps = not after
         """Whether gaps in the numbering are ignored. A follower that resumes right at a gap gets `HistoryLost` instead,
         because the missing entries may have been lost in a restore."""
@@ -179,6 +181,8 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         # A follower that has just resumed after a number gets the error, because it may have read entries that a
         # restore has lost.
         if self._skips_gaps and skipped_to is not None:
+            if series is not None:
+                self._warn_of_gap(series, number, skipped_to)
             self.position = skipped_to
             return self._next()
         if series is None or any(first <= number <= end for first, end in series.gaps):
@@ -186,13 +190,24 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         elif number < series.oldest:
             why = "If stream(..., keep=...) has dropped it, keep more"
         else:
-            why = "Its key was deleted or reverted, or has expired"
+            why = "Its key was deleted, reverted or evicted, or has expired"
         raise HistoryLost(
             f"entry {number} of the stream {self.prefix!r} was removed before it was read here. {why}. The next entry "
             f"is {oldest}: continue with follow(after={oldest - 1})",
             oldest,
             last,
         )
+
+    def _warn_of_gap(self, series: Series, first: int, last: int) -> None:
+        """Warn if `keep` may have dropped these entries. `Series.revive` records those like numbers that were never
+        used, so an error would also stop followers that have missed nothing."""
+        old_gaps = () if self._backlog is None else self._backlog.gaps
+        if any(start <= last and first <= end and (start, end) not in old_gaps for start, end in series.gaps):
+            text = (
+                f"a follower skips the numbers {first} to {last}. If a revert or an import has brought older entries "
+                "back, it may have missed entries that keep= has dropped"
+            )
+            self._log.log("skipped numbers", self._copy.clock(), text)
 
     def _deleted_to(self, series: Series, next_number: int) -> int | None:
         """If the entries after `position` were deleted from the backlog, return the number of the last of them."""
@@ -551,6 +566,9 @@ class Following(BlockingIterator[Entry[V]], Generic[V]):
     block.
 
     With `copy=`, a follower reads up to 100 entries ahead, so it may return one that has been trimmed since.
+
+    If a revert or an import brings old entries back, those that `keep` has dropped after them look like unused numbers.
+    A follower that passes such numbers logs a warning instead of raising `HistoryLost`.
 
     Example:
         >>> entries = d.stream("audit/").follow()

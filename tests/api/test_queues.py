@@ -466,6 +466,20 @@ def test_a_new_follower_is_told_if_its_backlog_is_cleared(d: Dict, monkeypatch: 
             entries.next(timeout=60)
 
 
+def test_entries_that_come_back_dont_hide_what_keep_has_dropped(d: Dict, caplog: pytest.LogCaptureFixture) -> None:
+    """A follower that resumes is warned. A new one has missed nothing."""
+    stream = d.stream("s/", keep=1)
+    for n in range(5):
+        stream.append(n)
+    d.update({f"s/{n:016}": "imported" for n in (1, 2)})
+    with stream.follow(after=0) as entries:
+        assert [next(entries).number for _ in range(3)] == [1, 2, 5]
+    assert "skips" not in caplog.text
+    with stream.follow(after=1) as entries:
+        assert [next(entries).number for _ in range(2)] == [2, 5]
+    assert "skips the numbers 3 to 4" in caplog.text
+
+
 def test_a_new_follower_reads_imported_entries_with_many_gaps(d: Dict) -> None:
     """A stream doesn't record so many gaps, and `keep` spares those entries. What it drops after them is reported."""
     numbers = list(range(1, 220, 2))
