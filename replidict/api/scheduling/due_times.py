@@ -7,7 +7,9 @@ order when daylight saving time ends.
 from __future__ import annotations
 
 import datetime as dt
+import heapq
 import re
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
@@ -57,8 +59,7 @@ class DueTimes:
         fields = self._cron.split()
         seconds = fields.pop(0) if len(fields) == 6 else "0"
         try:
-            for each in CronSim(" ".join(fields), (time - MINUTE).astimezone(self.zone)):
-                minute = each.astimezone(UTC)
+            for minute in _minutes(fields, (time - MINUTE).astimezone(self.zone)):
                 due = next(CronSim(f"{seconds} * * * * *", max(time, minute - timedelta.resolution)))
                 # This minute may have no due second left, or lie in the first of the two hours that autumn repeats.
                 if due < minute + MINUTE:
@@ -84,6 +85,27 @@ class DueTimes:
                 latest_due = next_due
                 limit = middle
         return latest_due
+
+
+def _minutes(fields: list[str], start: datetime) -> Iterator[datetime]:
+    """Return the due times of five fields after the local time `start`, in order. Some earlier ones may come first."""
+    from cronsim import CronSim
+
+    expression = " ".join(fields)
+    if not any(field.startswith("*") for field in fields[:2]):
+        return (each.astimezone(UTC) for each in CronSim(expression, start))
+
+    # With `*`, cronsim loses times unless the clocks change by whole hours, on the hour. So it gets no zone.
+    def on_the_clock(fold: int) -> Iterator[datetime]:
+        repeated = start.replace(fold=fold).astimezone(UTC) - start.astimezone(UTC)
+        for reading in CronSim(expression, start.replace(tzinfo=None) - max(repeated, timedelta())):
+            if reading.year > start.year + 50:  # the clocks skip every match
+                return
+            minute = reading.replace(tzinfo=start.tzinfo, fold=fold).astimezone(UTC)
+            if minute.astimezone(start.tzinfo).replace(tzinfo=None) == reading:
+                yield minute
+
+    return heapq.merge(on_the_clock(fold=0), on_the_clock(fold=1))
 
 
 def zone_in(text: str) -> dt.tzinfo:

@@ -34,6 +34,27 @@ def test_daylight_saving_time(cron, start, expected, field, seconds):
     assert [f"{(time := times.after(time)):%m-%d %H:%M:%S}" for _ in expected] == expected
 
 
+@pytest.mark.parametrize(
+    ("zone", "cron", "start", "expected"),
+    [
+        ("Australia/Lord_Howe", "0 */2 * * *", "2027-04-03 13:30", ["02:00", "04:00"]),
+        ("Australia/Lord_Howe", "45 * * * *", "2027-04-03 14:30", ["01:45", "01:45", "02:45"]),
+        ("Australia/Lord_Howe", "*/30 5 * * *", "2027-10-02 12:00", ["05:00", "05:30"]),
+        ("Pacific/Chatham", "0 */2 * * *", "2027-09-25 13:00", ["02:00", "04:00", "06:00"]),
+    ],
+)
+def test_a_wildcard_follows_clocks_that_change_within_an_hour(zone, cron, start, expected):
+    """On Lord Howe Island they change by 30 minutes, and on the Chatham Islands at 2:45."""
+    times = DueTimes(cron, None, zone)
+    time = utc(start)
+    assert [f"{(time := times.after(time)).astimezone(times.zone):%H:%M}" for _ in expected] == expected
+
+
+def test_a_wildcard_that_the_clocks_always_skip_is_refused():
+    with pytest.raises(ValueError, match="no date matches"):
+        DueTimes("*/30 2 * 3 0L", None, "Europe/Berlin").after(utc("2027-01-01"))
+
+
 @pytest.mark.parametrize("cron", ["30 2 * * *", "*/20 * * * *", "0,1,59 1-3 * * *"])
 @pytest.mark.parametrize("start", ["2027-03-27 22:00", "2027-10-30 22:00"])
 def test_the_latest_time_is_the_one_that_counting_finds(cron, start):
