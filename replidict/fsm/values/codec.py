@@ -11,6 +11,7 @@ from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal, Inexact, loc
 from enum import Enum
 from functools import cache
 from itertools import chain, repeat
+from operator import is_
 from traceback import format_exception_only
 from typing import Any, Final, NoReturn, Protocol
 from uuid import UUID
@@ -352,7 +353,7 @@ class _PartlyEncoded(msgspec.Struct):
             native: Any = converted
         elif kind is dict:
             # A MessagePack map can be used only if all keys are scalars, which `_to_msgpack_types` leaves as they are.
-            if not all(one is other for one, other in zip(converted[::2], self.parts[::2], strict=True)):
+            if not all(map(is_, converted[::2], self.parts[::2])):
                 return Ext(_CONTAINERS[dict], encode_large(converted))
             native = dict(zip(converted[::2], converted[1::2], strict=True))
         else:  # a tuple or a set; the elements of a set are sorted, so that equal sets have the same bytes
@@ -382,7 +383,7 @@ def _to_msgpack_types(value: Any, most: int) -> Any:
                 if kind is bytes or (kind is str and part.isascii()):
                     converted.append(part)
                     size += len(part)
-                elif kind in _NATIVE:
+                elif kind in _NATIVE or (kind is int and -(2**63) <= part < 2**64):
                     converted.append(part)
                 elif kind in _CONTAINERS:
                     if len(stack) > MAX_DEPTH:
@@ -451,8 +452,8 @@ def least_size(value: Any, most: int) -> int:
 
 
 def _convert_leaf(value: Any, kind: type) -> Any:
-    """Convert a value that is not a container: return it as it is if MessagePack supports it, or else as an
-    extension."""
+    """Convert a value that is neither a container nor an int of 64 bits: return it as it is if MessagePack supports
+    it, or else as an extension."""
     if kind is str:
         try:
             if not value.isascii():
@@ -461,8 +462,6 @@ def _convert_leaf(value: Any, kind: type) -> Any:
         except UnicodeEncodeError:
             return Ext(2, value.encode("utf-8", "surrogatepass"))  # 2: a str with lone surrogates
     if kind is int:
-        if -(2**63) <= value < 2**64:
-            return value
         return Ext(1, value.to_bytes(value.bit_length() // 8 + 1, "big", signed=True))  # 1: a large int
     extension = _LEAVES.get(kind)
     if extension is None:
