@@ -18,7 +18,7 @@ from typing import IO
 
 import click
 
-from replidict.cli.formats.exports import BEGIN, END, line_of
+from replidict.cli.formats.exports import BEGIN, END, hint_at_backup, line_of
 from replidict.cli.formats.sqlite_tables import write_table
 from replidict.cli.literals import hint_at_prefix, utf8
 from replidict.cli.options import PATH, with_client
@@ -92,7 +92,11 @@ def export(client: Client, prefix: str, database: Path | None) -> None:
     that is not a string.
     """
     hint_at_prefix(prefix, prefix.rstrip("*") or "no PREFIX")
-    with progress("Export", hidden=database is None and is_terminal(sys.stdout)) as show:
+    prints_to_terminal = database is None and is_terminal(sys.stdout)
+    # Elsewhere, the hint could end up in the export, as with `2>&1` or `docker exec -t`. `import` prints it too.
+    if is_terminal(sys.stderr) and not prints_to_terminal:
+        hint_at_backup()
+    with progress("Export", hidden=prints_to_terminal) as show:
         parts = _parts(client, prefix, show)
         if database is None:
             _print_lines(parts)

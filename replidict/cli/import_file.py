@@ -33,6 +33,7 @@ from replidict.cli.options import (
 )
 from replidict.cli.output import (
     Failure,
+    hint,
     print_result,
     progress,
 )
@@ -206,14 +207,14 @@ def import_file(
             if is_table:
                 with open_table(Path(file), table, key) as source, long_ints():
                     if source.advice:
-                        _hint(f"{source.advice}. Here, its rows are imported as they are")
+                        hint(f"{source.advice}. Here, its rows are imported as they are")
                     _check(checked.add(source.entries(text_keys=bool(prefix)), prefix, limits), source.done)
             else:
                 with click.open_file(file, "rb") as stream, long_ints():
                     if key is None:
                         entries = read_entries(stream, limits, file, file_format, encoding)
                     else:
-                        entries = read_table(read_chunks(stream, encoding), limits, key, _hint, text_keys=bool(prefix))
+                        entries = read_table(read_chunks(stream, encoding), limits, key, hint, text_keys=bool(prefix))
                     _check(checked.add(entries, prefix, limits), _position_in(stream))
         except MemoryError as error:
             raise Failure(f"{name}: not enough memory to read it: split it. Nothing was changed") from error
@@ -230,10 +231,6 @@ def import_file(
                 revision = _write(client, checked)
             result: dict[str, object] = {"keys": checked.count, "revision": revision}
             print_result(as_json, result, f"{name}: {counted(checked.count, 'key')}, revision {revision}")
-
-
-def _hint(text: str) -> None:
-    click.echo(f"Hint: {text}", err=True)
 
 
 def _position_in(file: IO[bytes]) -> Callable[[], float] | None:

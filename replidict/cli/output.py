@@ -241,6 +241,12 @@ def progress(label: str, *, hidden: bool = False) -> Iterator[Callable[[float], 
         yield lambda done: bar.update(int(1000 * done) - bar.pos)
 
 
+def hint(text: str) -> None:
+    """Print a hint to standard error. On a terminal, it replaces any progress bar, which goes on below."""
+    clear_line = "\r\x1b[K" if is_terminal(sys.stderr) else ""
+    click.echo(f"{clear_line}Hint: {text}", err=True)
+
+
 def print_json(value: Any) -> None:
     """Print one line of JSON."""
     click.echo(to_json(value))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+import sys
 from datetime import timedelta, timezone
 from types import SimpleNamespace
 
@@ -73,6 +74,22 @@ def test_importing_an_export_says_what_it_lacks(node, tmp_path):
         hint = run(node, "import", tmp_path / name).stderr
         assert "job numbers can repeat" in hint and "replidict backup" in hint
     assert run(node, "import", "-", given=b'{"a": 1}').stderr == ""
+
+
+def test_a_hint_is_not_appended_to_the_progress_bar(node, monkeypatch):
+    exported = run(node, "export").stdout_bytes
+    monkeypatch.setattr("replidict.cli.output.is_terminal", lambda stream: True)
+    assert "\rHint: " in run(node, "import", "-", given=exported).stderr
+
+
+def test_export_tells_a_person_what_it_lacks(node, tmp_path, monkeypatch):
+    """It stays quiet where both outputs may go to one file: without a terminal, or with `docker exec -t`."""
+    assert run(node, "export").stderr == ""
+    monkeypatch.setattr("replidict.cli.export.is_terminal", lambda stream: stream is sys.stderr)
+    assert "replidict backup" in run(node, "export").stderr
+    monkeypatch.setattr("replidict.cli.export.is_terminal", lambda stream: True)
+    assert run(node, "export").stderr == ""
+    assert "replidict backup" in run(node, "export", "--sqlite", tmp_path / "table").stderr
 
 
 def test_schedules_are_listed_and_survive_an_export(node, tmp_path):

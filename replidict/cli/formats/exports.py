@@ -14,13 +14,13 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
-import click
 import msgspec
 
 from replidict.cli.formats.input_limits import TOO_DEEP, TOO_MANY_DIGITS, has_too_many_digits, is_cut_off
 from replidict.cli.formats.source import FileEntry, InvalidFile
 from replidict.cli.formats.strict import exact_float, unique_members
 from replidict.cli.formats.tagged import from_tagged, to_tagged
+from replidict.cli.output import hint
 from replidict.errors import EncodingError, brief
 from replidict.fsm.queues import is_numbered
 from replidict.fsm.values.codec import LABEL, decode, decode_key, value_of
@@ -143,10 +143,8 @@ def read_export(lines: Iterable[tuple[int, str]]) -> Iterator[FileEntry]:
 
 
 def hint_at_backup() -> None:
-    """Say what an import can't bring back. `export` doesn't print this, because `docker exec -t` would put it into the
-    exported file."""
-    click.echo(
-        "Hint: an export lacks leases, locks, tokens, quotas, history, revisions and the counters of queues and "
-        "streams, so job numbers can repeat. To move a whole dict, use `replidict backup`.",
-        err=True,
+    """Say what an import can't bring back."""
+    hint(
+        "an export lacks leases, locks, tokens, quotas, history, revisions and the counters of queues and "
+        "streams, so job numbers can repeat. To move a whole dict, use `replidict backup`."
     )
