@@ -143,7 +143,7 @@ class LeaseTable:
     def cut_short(self, token_id: str, milliseconds: int) -> None:
         """Make the leases of an access token expire within this time."""
         latest = self._clock.now + milliseconds
-        for lease in with_keep_alive(sorted(self.of_token.get(token_id, ()))):
+        for lease in with_keep_alive(self.of_token.get(token_id, ())):
             if (self._clock.leases.get(lease) or 0) > latest:
                 self._clock.leases.set(lease, latest)
                 self._dirty.add(f"lease:{lease}")

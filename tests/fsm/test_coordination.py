@@ -6,25 +6,28 @@ from __future__ import annotations
 from collections import Counter
 from copy import deepcopy
 from dataclasses import dataclass, field
+from random import Random
 from typing import Any
 from unittest import mock
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from replidict.fsm import commands as cmd
 from replidict.fsm import key_map
+from replidict.fsm.access.rights import TRANSACT_LOCK
+from replidict.fsm.clock import LATEST
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import decode, encode, encode_key
 from replidict.local_copy.key_ranges import pairs_in_order
-from tests.support.state_machine import Log, increment
+from replidict.version import LEVEL
+from tests.support.state_machine import Log, apply_next, increment, perform, reloaded
 from tests.support.storage import put
+from tests.support.tiers import EFFORT
 
 KEYS = ["a", "b", "c"]
 LEASES = [1, 2, 3]
-REQUESTS = list(range(6))
-NAMES = {"lock": 0, "pool": 2}  # the number of permits, or 0 for a lock
+REQUESTS = list(range(12))
+NAMES = {"lock": 0, "pool": 3}  # the number of permits, or 0 for a lock
 
 Operation = tuple[Any, ...]
 
@@ -35,6 +38,7 @@ class Ticket:
     lease: int
     shared: bool
     token: int = 0
+    since: int = 0
 
 
 @dataclass
@@ -85,6 +89,7 @@ class Model:
                 self.token += 1
                 holders.append(queue.pop(0))
                 holders[-1].token = self.token
+                holders[-1].since = self.now
 
     def put(self, key: str, value: int, ttl: int | None = None, lease: int | None = None) -> None:
         self.map[key] = value
@@ -117,52 +122,55 @@ class Model:
     def find(self, name: str, request: int) -> Ticket | None:
         return next((each for each in self.holders[name] + self.queues[name] if each.request == request), None)
 
+    def tokens(self) -> set[tuple[int, int]]:
+        """Each request with its token, which is 0 while it waits."""
+        return {(each.request, each.token) for name in NAMES for each in self.holders[name] + self.queues[name]}
+
     def leave(self, name: str, request: int) -> None:
         for lines in (self.holders, self.queues):
             lines[name] = [each for each in lines[name] if each.request != request]
         self.settle()
 
 
-def _does(kind: str, *arguments: st.SearchStrategy[Any]) -> st.SearchStrategy[Operation]:
-    return st.tuples(st.just(kind), *arguments)
+def random_write(rng: Random) -> Operation:
+    """Return a write for a transaction."""
+    key = rng.choice(KEYS)
+    expiring = ("put", key, 1, rng.choice((None, 5, 30)), rng.choice((None, *LEASES)))
+    return rng.choice((expiring, ("put", key, 2, None, None), ("delete", key), ("increment", key, 3)))
 
 
-_keys = st.sampled_from(KEYS)
-_values = st.integers(0, 9)
-_ttls = st.none() | st.integers(1, 40)
-_leases = st.sampled_from(LEASES)
-_names = st.sampled_from(sorted(NAMES))
-_requests = st.sampled_from(REQUESTS)
-_writes = st.one_of(
-    _does("put", _keys, _values, _ttls, st.none() | _leases),
-    _does("put", _keys, _values, st.none(), st.none()),
-    _does("delete", _keys),
-    _does("increment", _keys, _values),
-)
-_steps = st.one_of(
-    _does("transact", st.none() | st.tuples(_names, st.integers(1, 3)), st.lists(_writes, max_size=5)),
-    _does("increment", _keys, _values),
-    _does("count", _keys, _values, st.integers(1, 40)),
-    _does("tick", st.integers(-9, 30)),
-    _does("overdue", st.integers(1, 30)),
-    _does("reload"),
-    _does("put", _keys, _values),
-    _does("expiring", _keys, _values, _ttls, st.none() | _leases),
-    _does("expiring", _keys, _values, _ttls, st.none() | _leases),
-    _does("add", _keys, _values, _ttls),
-    _does("expire", _keys, _ttls),
-    _does("delete", _keys),
-    _does("clear"),
-    _does("open", _leases, st.integers(1, 60)),
-    _does("open", _leases, st.integers(1, 60)),
-    _does("renew", st.lists(_leases, max_size=3, unique=True)),
-    _does("end", st.lists(_leases, max_size=2)),
-    _does("acquire", _names, _requests, _leases, st.booleans(), st.booleans()),
-    _does("acquire", _names, _requests, _leases, st.booleans(), st.just(True)),
-    _does("release", _names, _requests),
-    _does("break", _names, st.integers(1, 12)),
-    _does("fenced", _names, st.integers(1, 12), _keys),
-)
+def random_step(rng: Random, model: Model) -> Operation:
+    """Return a step that is likely to matter: tokens are recent, and deadlines often coincide or just miss a tick."""
+    key = rng.choice(KEYS)
+    value = rng.randrange(10)
+    ttl = rng.choice((None, 5, 10, 30))
+    lease = rng.choice(LEASES)
+    name = rng.choice(sorted(NAMES))
+    request = rng.choice(REQUESTS)
+    token = max(model.token + 1 - rng.randrange(6), 0)
+    writes = tuple(random_write(rng) for _ in range(rng.randrange(5)))
+    weights = {
+        ("transact", rng.choice((None, (name, token))), writes): 3,
+        ("increment", key, value): 1,
+        ("count", key, value, ttl or 1): 1,
+        ("tick", rng.choice((-5, 1, 4, 5, 10))): 4,
+        ("overdue", rng.choice((4, 5, 30))): 0.5,
+        ("reload",): 1,
+        ("put", key, value): 1,
+        ("expiring", key, value, ttl, rng.choice((None, lease))): 4,
+        ("add", key, value, ttl): 1,
+        ("expire", key, ttl): 2,
+        ("delete", key): 1,
+        ("clear",): 0.3,
+        ("open", lease, rng.choice((10, 20, 60))): 3,
+        ("renew", tuple(rng.sample(LEASES, 2))): 1,
+        ("end", (lease, rng.choice(LEASES))): 0.5,
+        ("acquire", name, request, lease, rng.random() < 0.6, rng.random() < 0.8): 10,
+        ("release", name, request): 4,
+        ("break", name, token): 2,
+        ("fenced", name, token, key): 3,
+    }
+    return rng.choices(list(weights), list(weights.values()))[0]
 
 
 def run(log: Log, model: Model, step: Operation) -> None:
@@ -310,6 +318,8 @@ def transact(log: Log, model: Model, fence: tuple[str, int] | None, writes: list
 def acquire(log: Log, model: Model, name: str, request: int, lease: int, shared: bool, wait: bool) -> None:
     if any(model.find(other, request) for other in NAMES if other != name):
         return  # request numbers are random, so two names never get the same one
+    if not wait and (request, 0) in model.tokens():
+        return  # no process changes its mind about waiting
     result = log.perform(cmd.Acquire(name, request, lease, shared, NAMES[name], wait, "holder", "info"))
     if lease not in model.leases:
         assert refused(result, "LeaseLost")
@@ -346,8 +356,11 @@ def compare(log: Log, model: Model) -> None:
         lock = coordination.locks.by_name.get(name)
         holders = [] if lock is None else list(lock.holders.values())
         queue = [] if lock is None else list(lock.queue.values())
-        assert [(each.request, each.token) for each in holders] == [(t.request, t.token) for t in model.holders[name]]
-        assert [each.request for each in queue] == [t.request for t in model.queues[name]]
+        for tickets, expected in (holders, model.holders[name]), (queue, model.queues[name]):
+            assert [Ticket(t.request, t.lease, t.shared, t.token, t.since) for t in tickets] == expected
+        assert (lock is None) == (not holders)
+    assert coordination.locks.holders == sum(map(len, model.holders.values()))
+    assert coordination.locks.waiters == sum(map(len, model.queues.values()))
     deadlines = [*model.deadlines.values(), *(deadline for _, deadline in model.leases.values())]
     assert coordination.clock.next_deadline == min(deadlines, default=None)
     timed = [at for at in coordination.leases.expiring if coordination.clock.keys.get(at) is not None]
@@ -355,17 +368,20 @@ def compare(log: Log, model: Model) -> None:
     assert bool(coordination.clock.deadlines) == bool(deadlines)
 
 
-@pytest.mark.slow
-@settings(max_examples=150)
-@given(st.lists(_steps, min_size=10, max_size=60))
-def test_it_does_what_the_model_says(steps: list[Operation]) -> None:
+@pytest.mark.parametrize("seed", range(6 * EFFORT))
+def test_locks_leases_and_the_clock_follow_the_model(seed: int) -> None:
     """For any sequence of commands, keys and leases expire, and locks, tokens and fences work, as in the model. That is
-    also true after the state was stored and loaded. Nothing outdated is stored."""
+    also true after the state was stored and loaded. Nothing outdated is stored, and each request that is granted or ends
+    is reported."""
+    rng = Random(seed)
     log = Log()
+    apply_next(log.machine, cmd.encode(cmd.RaiseLevel(LEVEL if seed % 2 else 2)))
     model = Model()
-    for step in steps:
-        run(log, model, step)
+    for _ in range(300):
+        before = model.tokens()
+        run(log, model, random_step(rng, model))
         compare(log, model)
+        assert all(request in log.changes.requests for request, _ in before - model.tokens())
     log.reload()
     compare(log, model)
     named = Counter(name.partition(":")[0] for name in log.machine.system_rows if ":" in name)
@@ -389,6 +405,71 @@ def test_what_is_due_goes_as_one_change_in_order_of_deadline() -> None:
     assert list(log.map) == ["never"]
 
 
+def test_a_lost_permit_is_no_fence() -> None:
+    """Only the tokens of the present holders are fences: not one between them, nor that of another lock or a waiter."""
+    log = Log()
+    log.perform(cmd.OpenLease(1, 900))
+    for request in range(5):
+        log.perform(cmd.Acquire("pool", request, 1, False, 3, True, "", ""))
+    assert acquire_as_lock(log, 9) == 4
+    assert log.perform(cmd.BreakLock("pool", 2))
+    results = [log.perform(cmd.Fenced("pool", token, put("k", 1))) for token in range(7)]
+    assert [token for token, result in enumerate(results) if not refused(result, "LockLost")] == [1, 3, 5]
+
+
+def test_the_locks_of_a_lease_pass_on_in_order_of_name() -> None:
+    """Every node gives the next holders the same tokens, whatever the order of a set is in its process."""
+    log = Log()
+    names = "hgfedcba"
+    for lease in (100, 200):
+        log.perform(cmd.OpenLease(lease, lease))
+        for request, name in enumerate(names, lease):
+            log.perform(cmd.Acquire(name, request, lease, False, 0, True, "", ""))
+    log.tick(100)
+    for token, name in enumerate(sorted(names), len(names) + 1):
+        assert log.perform(cmd.BreakLock(name, token))
+
+
+def test_lock_tokens_skip_ahead_after_a_recovery() -> None:
+    """A `Tick` can raise the next token, but never lower it, and a restart remembers that."""
+    log = Log()
+    for token in (1000, 500):
+        apply_next(log.machine, cmd.encode(cmd.Tick(0, token)))
+    log.perform(cmd.OpenLease(1, 900))
+    log.reload()
+    assert acquire_as_lock(log, 1) == 1001
+
+
+def test_the_locks_of_transactions_are_listed_while_they_are_held() -> None:
+    """No other lock is in that list, and a restart keeps it."""
+    log = Log()
+    log.perform(cmd.OpenLease(1, 900))
+    for request, name in enumerate((f"{TRANSACT_LOCK}a", f"{TRANSACT_LOCK}b", "x")):
+        log.perform(cmd.Acquire(name, request, 1, False, 0, True, "", ""))
+    log.perform(cmd.ReleaseLock(f"{TRANSACT_LOCK}a", 0))
+    for machine in (log.machine, reloaded(log.machine)):
+        assert list(machine.coordination.locks.of_transactions) == [f"{TRANSACT_LOCK}b"]
+
+
+def test_copies_of_deadlines_and_leases_are_of_one_moment() -> None:
+    """Later writes don't show in the stored rows until they are taken, and never in a copy of the lease table. A
+    snapshot that replaces the state keeps its own deadlines."""
+    log = Log()
+    for operation in cmd.OpenLease(1, 20), cmd.Expiring(put("a", 1), 10, None), cmd.Expiring(put("b", 1), None, 1):
+        log.perform(operation)
+    machine = log.machine
+    positions = [item.position for item in machine.items.values()]
+    earlier = reloaded(machine)
+    rows = machine.system_rows.copy()
+    copy = machine.coordination.leases.copy()
+    retimed = [cmd.Expire(encode_key("a"), ttl) for ttl in (50, 60)]
+    perform(machine, *retimed, cmd.EndLeases([1]), cmd.Expiring(put("c", 1), 10, None))
+    assert machine.system_rows.copy() == dict(machine.system_rows) == rows
+    assert f"deadline:{machine.items['c'].position}" not in machine.system_rows
+    for leases in (copy, reloaded(earlier, replaces=machine).coordination.leases):
+        assert [*map(leases.deadline, positions)] == [10, 20]
+
+
 def test_a_name_is_a_lock_or_a_semaphore() -> None:
     """While a name is in use, it has the number of permits that the first request gave. Other numbers are refused."""
     log = Log()
@@ -402,13 +483,14 @@ def test_a_name_is_a_lock_or_a_semaphore() -> None:
 
 
 @pytest.mark.parametrize("ttl", [2**63, 2**64 - 1])
-def test_any_number_is_a_ttl(ttl: int) -> None:
+def test_any_number_is_a_ttl_or_a_time_of_the_clock(ttl: int) -> None:
     """Even the largest ttls cause no overflow, and can be stored."""
     log = Log()
     log.perform(cmd.Expiring(put("k", 1), ttl, None))
     log.perform(cmd.OpenLease(1, ttl))
     log.tick(2**64 - 1)
-    assert log.map == {}
+    assert log.map == {} and not log.machine.coordination.leases.open
+    assert log.machine.coordination.clock.now == LATEST
 
 
 def test_many_renewals_cost_no_memory() -> None:
@@ -435,6 +517,6 @@ def test_what_needs_the_time() -> None:
     for timed in (
         with_ttl, cmd.Fenced("x", 1, with_ttl), cmd.Transact([], [write, with_ttl]),
         cmd.Fenced("x", 1, cmd.Transact([], [with_ttl])), cmd.IncrementExpiring(b"", b"", b"", 1), cmd.Expire(b"", 1),
-        cmd.RenewLeases([1]), cmd.OpenLease(1, 1),
+        cmd.RenewLeases([1]), cmd.OpenLease(1, 1), cmd.Acquire("x", 1, 1, False, 0, True, "", ""),
     ):  # fmt: skip
         assert timed.needs_time(), timed

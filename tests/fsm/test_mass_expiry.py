@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from itertools import chain
 from random import Random
 from typing import get_args
@@ -251,3 +252,25 @@ def test_all_nodes_end_the_same_pieces(seed):
     log.perform(cmd.Clear())
     drain(log, now + 10**6)
     assert not leftover_rows(log)
+
+
+@pytest.mark.parametrize(
+    ("level", "checksum"), [(3, 2634065889), (4, 2941609379), (5, 1922228149), (6, 610959952), (7, 1088288165)]
+)
+def test_leases_and_locks_end_as_in_the_released_versions(level, checksum):
+    """Members of different releases apply the same log, so they must agree on the order and the size of each piece.
+    The checksums of all results and digests were recorded with 0.9.0."""
+    rng = Random(level)
+    log = at_level(level)
+    now = 0
+    found = 0
+    for _ in range(200):
+        results = perform(log.machine, *(random_operation(rng) for _ in range(4)))
+        if rng.random() < 0.3:
+            now += rng.choice((0, 10, 40))
+            apply_next(log.machine, cmd.encode(cmd.Tick(now)))
+        changed_keys = [row.key for row in log.machine.take_changes().rows]
+        found = zlib.crc32(repr((results, changed_keys, log.machine.digest())).encode(), found)
+        if rng.random() < 0.03:
+            log.reload()
+    assert found == checksum

@@ -1,12 +1,14 @@
-"""When a follower adopts the leader's time, and what it records for its next run."""
+"""When a follower adopts the leader's time, what it records for its next run, and how it goes on as the leader."""
 
 from __future__ import annotations
 
+import shutil
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
+from replidict.fsm import commands as cmd
 from replidict.node.cluster_clock import ClockKeeper
 from replidict.storage.last_run import LastRun
 from tests.support.state_machine import new_state_machine
@@ -24,8 +26,9 @@ class Follower:
     def restart(self):
         member = SimpleNamespace(identity=SimpleNamespace(cluster_id="c", node_id="n"), term=2)
         store = SimpleNamespace(member=member, log=self.log)
-        engine = SimpleNamespace(clock=lambda: self.seconds, log=self.log, state=SimpleNamespace(term=2))
-        self.clock = ClockKeeper(engine, new_state_machine(), LastRun(store, self.directory, "boot", engine.clock))
+        self.engine = SimpleNamespace(clock=lambda: self.seconds, log=self.log, state=SimpleNamespace(term=2))
+        self.last_run = LastRun(store, self.directory, "boot", self.engine.clock)
+        self.clock = ClockKeeper(self.engine, new_state_machine(), self.last_run)
 
 
 @pytest.fixture
@@ -70,3 +73,50 @@ def test_nothing_counts_if_the_boot_clock_has_gone_back(follower):
     follower.seconds -= 1
     follower.restart()
     assert follower.clock.now() == 0
+
+
+@pytest.mark.parametrize("back", [150, 800_000])
+def test_an_earlier_time_outlasts_a_restart(follower, back):
+    """A follower whose clock was ahead of the leader's doesn't return to its own time."""
+    follower.clock.set_from_leader(900_000)
+    follower.clock.set_from_leader(900_000 - back)
+    follower.restart()
+    assert 0 < follower.clock.now() <= 900_000 - back
+
+
+def test_nothing_counts_if_the_log_has_a_later_term(follower):
+    """The leader of that term may have set deadlines by a clock that was behind the recorded time."""
+    follower.clock.set_from_leader(900_000)
+    follower.log.last_term = 3
+    follower.restart()
+    assert follower.clock.now() == 0
+
+
+def test_a_copy_of_the_directory_ends_no_leases(tmp_path):
+    """Only the original directory's lock proves that the earlier processes are dead."""
+    (tmp_path / "original").mkdir()
+    follower = Follower(tmp_path / "original")
+    for ids in (range(10), range(20, 30)):
+        follower.last_run.note_leases(ids)
+        follower.restart()
+    assert follower.last_run.dead_leases == [range(10), range(20, 30)]
+    assert Follower(shutil.copytree(follower.directory, tmp_path / "copy")).last_run.dead_leases == []
+
+
+@pytest.mark.parametrize(("ticks", "expected"), [([], 7000), ([6000], 7000), ([9000], 9000), ([8000, 9000], 9000)])
+def test_an_election_neither_shortens_nor_restarts_a_ttl(follower, ticks, expected):
+    """A new leader goes on from the last reported time plus what has passed since, or from a later `Tick` in its log.
+    It logs its time before each entry that needs it."""
+    commands = [cmd.encode(cmd.Tick(each)) for each in ticks]
+    entries = [SimpleNamespace(index=index, command=command) for index, command in enumerate(commands, 1)]
+    follower.log.entries_from = lambda first, size: entries[first - 1 :]
+    follower.log.last_index = len(entries)
+    follower.engine.replicated_log = commands
+    follower.clock.set_from_leader(5000)
+    follower.seconds += 2
+    follower.engine.state = SimpleNamespace(term=3, last_applied=0)
+    assert follower.clock.time_for_followers() == expected
+    for milliseconds in range(3):
+        follower.clock.note_time()
+        assert cmd.decode(commands[-1]) == cmd.Tick(expected + milliseconds)
+        follower.seconds += 0.0011
