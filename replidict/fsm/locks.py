@@ -126,7 +126,9 @@ class LockTable:
         lock = self.by_name.get(name)
         holders = {} if lock is None else lock.holders
         request = next((ticket.request for ticket in holders.values() if ticket.token == token), None)
-        return request is not None and self.release(name, request) is True
+        if request is not None:
+            self.release(name, request)
+        return request is not None
 
     def check_held(self, name: str, token: int) -> None:
         """Raise `LockLost` if nobody holds this lock with this token."""

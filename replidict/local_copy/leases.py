@@ -199,9 +199,9 @@ class HeldLeases:
 
     def _on_grant_answered(self, lease: HeldLease, write: Write) -> None:
         lease.open_write = None
-        if write.error is None and write.result is True:
+        if write.result is True:
             self.acknowledged(lease, write.taken_at)
-        elif write.error is None and isinstance(write.result, str):  # the state machine has refused it
+        elif isinstance(write.result, str):  # the state machine has refused it
             lease.refusal = refusal_in(write.result)
             lease.users.clear()
             self._mark_lost(lease, str(lease.refusal))

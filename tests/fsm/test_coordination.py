@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections import Counter
 from copy import deepcopy
 from dataclasses import dataclass, field
+from itertools import combinations, product
 from random import Random
 from typing import Any
 from unittest import mock
@@ -16,6 +17,7 @@ from replidict.fsm import commands as cmd
 from replidict.fsm import key_map
 from replidict.fsm.access.rights import TRANSACT_LOCK
 from replidict.fsm.clock import LATEST
+from replidict.fsm.queues import LOST_AT_MOST
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import decode, encode, encode_key
 from replidict.local_copy.key_ranges import pairs_in_order
@@ -371,11 +373,12 @@ def compare(log: Log, model: Model) -> None:
 @pytest.mark.parametrize("seed", range(6 * EFFORT))
 def test_locks_leases_and_the_clock_follow_the_model(seed: int) -> None:
     """For any sequence of commands, keys and leases expire, and locks, tokens and fences work, as in the model. That is
-    also true after the state was stored and loaded. Nothing outdated is stored, and each request that is granted or ends
-    is reported."""
+    also true after the state was stored and loaded. Nothing outdated is stored, and each request that is granted or
+    ends is reported."""
     rng = Random(seed)
     log = Log()
     apply_next(log.machine, cmd.encode(cmd.RaiseLevel(LEVEL if seed % 2 else 2)))
+    log.machine.take_changes()
     model = Model()
     for _ in range(300):
         before = model.tokens()
@@ -417,6 +420,19 @@ def test_a_lost_permit_is_no_fence() -> None:
     assert [token for token, result in enumerate(results) if not refused(result, "LockLost")] == [1, 3, 5]
 
 
+@pytest.mark.parametrize("permits", NAMES.values())
+def test_a_lock_passes_to_all_who_may_hold_it_and_to_nobody_else(permits: int) -> None:
+    """For each queue of five readers and writers, the holders are the model's after two requests end together."""
+    name = "pool" if permits else "lock"
+    for sharing, ending in product(product({False, not permits}, repeat=5), combinations(range(4), 2)):
+        log = Log()
+        model = Model()
+        requests = [("acquire", name, n, 1 if n in ending else 2, shared, True) for n, shared in enumerate(sharing)]
+        for step in ("open", 1, 10), ("open", 2, 10), *requests, ("end", [1]):
+            run(log, model, step)
+        compare(log, model)
+
+
 def test_the_locks_of_a_lease_pass_on_in_order_of_name() -> None:
     """Every node gives the next holders the same tokens, whatever the order of a set is in its process."""
     log = Log()
@@ -430,14 +446,29 @@ def test_the_locks_of_a_lease_pass_on_in_order_of_name() -> None:
         assert log.perform(cmd.BreakLock(name, token))
 
 
-def test_lock_tokens_skip_ahead_after_a_recovery() -> None:
-    """A `Tick` can raise the next token, but never lower it, and a restart remembers that."""
+def test_lock_tokens_and_entries_skip_ahead_after_a_recovery() -> None:
+    """The `Tick` of a recovery skips the numbers that may have been given out, and a restart remembers that. It never
+    lowers the next token, and doesn't touch the clock."""
     log = Log()
+    append = cmd.Append("s/", encode(1), None)
+    log.perform(append)
     for token in (1000, 500):
         apply_next(log.machine, cmd.encode(cmd.Tick(0, token)))
     log.perform(cmd.OpenLease(1, 900))
     log.reload()
-    assert acquire_as_lock(log, 1) == 1001
+    assert (acquire_as_lock(log, 1), log.perform(append)) == (1001, 2 + LOST_AT_MOST)
+    assert "clock" not in log.machine.system_rows
+
+
+@pytest.mark.parametrize("level", [3, 4, 5, 6])
+def test_queues_follow_the_feature_level_also_after_a_restart(level: int) -> None:
+    """A member that followed the rules of another level would differ from the others."""
+    log = Log()
+    apply_next(log.machine, cmd.encode(cmd.RaiseLevel(level)))
+    log.machine.take_changes()
+    for machine in (log.machine, reloaded(log.machine)):
+        queues = machine.coordination.queues
+        assert (queues.has_level_4, queues.has_level_5, queues.has_level_6) == (level >= 4, level >= 5, level >= 6)
 
 
 def test_the_locks_of_transactions_are_listed_while_they_are_held() -> None:
@@ -451,7 +482,7 @@ def test_the_locks_of_transactions_are_listed_while_they_are_held() -> None:
         assert list(machine.coordination.locks.of_transactions) == [f"{TRANSACT_LOCK}b"]
 
 
-def test_copies_of_deadlines_and_leases_are_of_one_moment() -> None:
+def test_copies_of_deadlines_and_leases_show_one_moment() -> None:
     """Later writes don't show in the stored rows until they are taken, and never in a copy of the lease table. A
     snapshot that replaces the state keeps its own deadlines."""
     log = Log()
@@ -465,6 +496,7 @@ def test_copies_of_deadlines_and_leases_are_of_one_moment() -> None:
     retimed = [cmd.Expire(encode_key("a"), ttl) for ttl in (50, 60)]
     perform(machine, *retimed, cmd.EndLeases([1]), cmd.Expiring(put("c", 1), 10, None))
     assert machine.system_rows.copy() == dict(machine.system_rows) == rows
+    assert len(machine.system_rows) == len(rows)
     assert f"deadline:{machine.items['c'].position}" not in machine.system_rows
     for leases in (copy, reloaded(earlier, replaces=machine).coordination.leases):
         assert [*map(leases.deadline, positions)] == [10, 20]

@@ -24,7 +24,7 @@ def test_the_first_keys_of_a_lease_depend_only_on_the_state():
     assert leases.keys_of(1, 9) == list("abdef")
 
 
-def test_only_the_long_leases_of_a_token_are_cut_short():
+def test_only_long_leases_of_a_token_are_cut_short():
     """When a token is revoked or loses a right, no lease gets longer, and those of others stay as they are. A restart
     remembers the deadlines and the owners."""
     long = 10 * LEASES_END_WITHIN
@@ -32,11 +32,11 @@ def test_only_the_long_leases_of_a_token_are_cut_short():
         log = Log()
         apply_next(log.machine, cmd.encode(cmd.RaiseLevel(LEVEL)))
         log.perform(cmd.CreateToken("app", "id", b"verifier", (), ("own/",), None))
-        for lease, ttl in enumerate((10, long, long, long)):
+        for lease, ttl in enumerate((1000, long, long, long), 1):
             log.perform(cmd.AsToken("id", cmd.OpenLease(lease, ttl)))
-        log.perform(cmd.EndLeases([3]))
-        log.perform(cmd.OpenLease(3, long))
+        log.perform(cmd.EndLeases([4]))
+        log.perform(cmd.OpenLease(4, long))
         log.perform(ending)
         for state in (log.machine.coordination, reloaded(log.machine).coordination):
-            assert [*map(state.clock.leases.get, range(4))] == [10, LEASES_END_WITHIN, LEASES_END_WITHIN, long]
-            assert [*map(state.leases.owner, range(4))] == [owner, owner, owner, None]
+            assert [*map(state.clock.leases.get, range(1, 5))] == [1000, LEASES_END_WITHIN, LEASES_END_WITHIN, long]
+            assert [*map(state.leases.owner, range(1, 5))] == [owner, owner, owner, None]

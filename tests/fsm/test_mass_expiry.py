@@ -12,6 +12,8 @@ from msgspec.structs import fields
 
 from replidict.fsm import commands as cmd
 from replidict.fsm import coordination
+from replidict.fsm.loaded_state import LoadedState
+from replidict.fsm.queues import key_of
 from replidict.fsm.values.codec import encode, encode_key
 from tests.support.state_machine import Log, apply_next, batch, perform, reloaded
 from tests.support.storage import put
@@ -205,6 +207,44 @@ def test_keys_are_hidden_only_ahead_of_the_last_piece():
     assert not log.machine.hide_expired(10) and log.machine.count() == PER_ENTRY_MAX + 1
     log.tick(10)
     assert log.machine.hide_expired(10) and log.machine.count() == 0
+
+
+@pytest.mark.parametrize("fill", [leased_keys, delayed_jobs])
+def test_nothing_is_hidden_ahead_of_a_backlog_of_leases_or_jobs(fill):
+    """A linearizable read would otherwise go ahead, although more has expired than is hidden."""
+    log = filled([*fill(30), cmd.Expiring(put("k", 1), 10, None)])
+    assert not log.machine.hide_expired(10)
+
+
+def test_any_tick_or_write_expires_overdue_keys_once():
+    """A `Tick` with an earlier time goes on with the backlog, and a key that a write names twice counts only once."""
+    log = filled(expiring_keys(30))
+    log.tick(10)
+    log.tick(0)
+    log.perform(cmd.Transact([], [cmd.Delete(encode_key("s/29"))] * 2))
+    assert log.machine.coordination.expired == 30 - len(log.map) == 2 * PER_ENTRY_MAX + 1
+
+
+def test_revoking_an_ended_lease_needs_no_further_piece():
+    """It succeeds even if its batch may remove nothing more."""
+    log = filled(leased_keys(30))
+    assert perform(log.machine, cmd.EndLeases([1]), cmd.EndLeases([2])) == [None, 0]
+
+
+def test_clearing_forgets_a_job_with_a_lease_once():
+    """A key that is both a job and leased leaves nothing behind."""
+    log = filled([*delayed_jobs(30), cmd.OpenLease(1, 10), cmd.Expiring(put(key_of("s/", 31), 1), None, 1)])
+    assert log.perform(cmd.Clear()) == 31
+    drain(log, 10)
+    assert not leftover_rows(log)
+
+
+def test_a_snapshot_drops_the_changes_that_were_not_stored():
+    """No row of the replaced state is written on top of the snapshot."""
+    machine = at_level().machine
+    perform(machine, *locks(1), *delayed_jobs(30), cmd.Clear())
+    machine.restore(LoadedState([], [], index=9, revision=0, next_position=0))
+    assert not machine.take_changes().system_rows
 
 
 def random_operation(rng):

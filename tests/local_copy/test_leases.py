@@ -46,6 +46,31 @@ def test_each_lease_is_renewed_after_a_third_of_its_ttl(process, ttls):
     assert len(process.open_leases) == 2
 
 
+def test_the_holder_hears_of_the_grant_and_of_each_renewal(process):
+    """The request is answered once. A registration also needs the renewals, to store its key again."""
+    done = Mock()
+    lease, _ = process.leases.ask(TTL, done)
+    lease.on_acknowledged = Mock()
+    process.run_for(TTL // 2)
+    assert (done.call_count, lease.on_acknowledged.call_count) == (1, 2)
+
+
+def test_an_idle_lease_is_renewed_whenever_it_gets_a_user(process):
+    """That may happen at any line of the step that finds it idle. Afterwards, the node may sleep again."""
+    use = partial(process.leases.for_lock, TTL, 1, Mock())
+    for point in count():
+        lease = use()
+        process.settle()
+        process.leases.drop_user(lease, 1)
+        process.now += 11
+        if not interrupt_at_line(point, process.leases.step, use):
+            break
+        process.settle()
+        assert process.leases.remaining(lease) == TRUSTED and not process.leases.changed
+        process.leases.revoke(lease, "the next round begins")
+    assert point > 10
+
+
 def test_a_slow_answer_does_not_prolong_a_lease(process):
     """The ttl counts from when the request or the renewal was sent, not from when it was answered."""
     lease, _ = process.leases.ask(TTL)
@@ -57,12 +82,15 @@ def test_a_slow_answer_does_not_prolong_a_lease(process):
         assert process.leases.remaining(lease) == TRUSTED - 11
 
 
-def test_a_failed_renewal_does_not_count_and_is_repeated(process):
-    """Only a renewal that was applied extends a lease."""
+def test_a_failed_renewal_is_repeated(process):
+    """Only a renewal that is known to be applied extends a lease."""
     lease = process.lease()
     process.now = 11
-    process.fail_next(OutcomeUnknown())
     process.step()
+    (session,) = process.machine.sessions.keys() - {1}
+    process.install_snapshot(cmd.CloseSession(session))  # the renewal's result is lost with the session
+    process.step()
+    process.commit()
     assert process.leases.remaining(lease) == TRUSTED - 11
     process.run_for(1)
     assert process.leases.remaining(lease) == TRUSTED

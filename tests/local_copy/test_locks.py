@@ -14,6 +14,7 @@ import pytest
 
 from replidict.api.locks import Held, acquire, fence_of, release
 from replidict.errors import (
+    AccessDenied,
     EncodingError,
     LeaseLost,
     LockLost,
@@ -141,6 +142,25 @@ def test_a_cluster_that_can_not_grant_leases_fails_the_request(process, monkeypa
     assert str(process.answered().error) == "too old"
 
 
+def test_a_refused_lease_fails_all_of_its_requests(process, monkeypatch):
+    """Each caller gets the reason for the refusal, and a later request asks for a new lease."""
+    with monkeypatch.context() as patch:
+        patch.setattr(process.machine.coordination.leases, "grant", Mock(side_effect=AccessDenied("too many leases")))
+        requests = [process.ask(), process.ask(JOB)]
+        process.settle()
+    assert all(isinstance(each.error, AccessDenied) and each.lease.lost.is_set() for each in requests)
+    assert process.answered().state is HELD
+
+
+def test_a_waiting_worker_gets_its_job_only_after_starting_it(process):
+    """With a limit on attempts, the job is only reserved until the worker's process has shown that it is alive."""
+    request = process.answered(JOB._replace(max_attempts=3))
+    process.elsewhere(PUT_JOB)
+    assert request.state is WAITING
+    process.settle()
+    assert request.state is HELD and only_job(process).attempts == 1
+
+
 @pytest.mark.parametrize("has_token", [False, True])
 def test_only_a_token_limits_the_number_of_requests(process, monkeypatch, has_token):
     """A process with a token makes no more requests than it could name when it reconnects."""
@@ -159,6 +179,31 @@ def test_holders_and_requests_are_listed_by_name(process):
     assert process.holders == [earlier.number, later.number]
     assert [name for name, *_ in holders_in(process.machine, "y")] == ["y"]
     assert process.locks.requests_for("y") == [later]
+
+
+LOOPS = {
+    "holders": lambda process: holders_in(process.machine, "x"),
+    "open": lambda process: process.locks.open,
+    "requests_for": lambda process: process.locks.requests_for("x"),
+    "step": lambda process: process.leases.step(),
+    "drop_user": lambda process: process.leases.drop_user(None, 1),
+    "elapse": lambda process: process.leases.elapse(0),
+    "end_all": lambda process: process.leases.end_all(0),
+}
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_another_thread_may_end_a_lease_at_any_line(loop):
+    """No loop over the leases, the requests or the holders fails if one of them goes meanwhile."""
+    for point in range(30):
+        process = LeaseHolder()
+        ending, _ = (process.answered(LOCK._replace(shared=True, ttl=ttl)) for ttl in (TTL, 2 * TTL))
+        process.now = 11
+        process.leases.changed = True
+        end = partial(process.elsewhere, cmd.EndLeases([ending.lease.id]))
+        if not interrupt_at_line(point, partial(LOOPS[loop], process), end):
+            break
+        assert ending.state is OVER
 
 
 # -- keeping ----------------------------------------------------------------------------------------------------------
@@ -240,6 +285,18 @@ def test_all_locks_of_a_lease_are_lost_before_their_ttl_is_over(process, use):
     assert process.wakeups.count(OVER) == 3
 
 
+def test_each_lock_of_a_lost_lease_gets_the_true_reason(process, caplog):
+    """No lock counts as broken, even if the lease's end is applied before all of its locks were told, or as stopped."""
+    requests = [process.answered(spec) for spec in (LOCK, OTHER_LOCK)]
+    for request in requests:
+        process.locks.call_when_lost(request, partial(process.elsewhere, cmd.EndLeases([request.lease.id])))
+    process.now = TRUSTED
+    process.step()
+    for request in requests:
+        process.locks.end_work(request)
+        assert f"{request.name!r} is lost: no renewal" in caplog.text and "no renewal" in request.why
+
+
 def test_a_release_reports_a_loss_that_only_the_cluster_knew(process):
     """If the lock is broken while its release is on the way, `release` raises."""
     held = hold(process)
@@ -307,7 +364,7 @@ def test_a_job_that_the_program_never_saw_costs_no_attempt(process, is_answered)
 
 @pytest.mark.parametrize("is_free", [False, True])
 @pytest.mark.parametrize("progress", [do_nothing, LeaseHolder.step, LeaseHolder.settle])
-def test_a_withdrawn_request_leaves_nothing_behind(process, progress, is_free):
+def test_a_withdrawn_request_leaves_no_trace(process, progress, is_free):
     """It may be unsent, unanswered, waiting or granted. Another request with the same lease is not affected, and the
     lease expires after its last request."""
     releasing = hold_elsewhere(process)
@@ -315,9 +372,11 @@ def test_a_withdrawn_request_leaves_nothing_behind(process, progress, is_free):
         process.elsewhere(releasing)
     request = process.ask()
     other = process.ask(OTHER_LOCK)
+    assert other.lease is request.lease
     progress(process)
     process.locks.withdraw(request)
     process.settle()
+    assert OVER not in process.wakeups
     process.elsewhere(releasing)
     assert process.holders == [other.number]
     assert process.locks.open == [(other.number, "y")]
@@ -372,6 +431,26 @@ def test_a_release_is_no_loss(process, is_withdrawn):
         if not interrupt_at_line(point, partial(end, request), process.settle):
             break
         assert not request.lost.is_set()
+    assert point > 10
+
+
+@pytest.mark.parametrize("is_taken_back", [False, True])
+def test_a_lock_is_either_released_or_lost(process, is_taken_back):
+    """If a release comes at any line of a loss, the callback runs only if the release was too late."""
+
+    def lose():
+        if is_taken_back:
+            process.locks.take_back(request, request.ending(), "lost")
+        else:
+            process.leases.stop("lost")
+
+    for point in count():
+        request = process.answered(LOCK._replace(name=str(point)))
+        called = []
+        process.locks.call_when_lost(request, partial(called.append, True))
+        if not interrupt_at_line(point, lose, partial(process.locks.release, request, do_nothing)):
+            break
+        assert bool(called) == request.lost.is_set() == (not request.releases)
     assert point > 10
 
 
