@@ -228,6 +228,8 @@ class ReadSet:
         self._depend_on_whole()
         counts = self._read(lambda: (machine.count(), sum(machine.find(key) is None for key in keys)))
         self.whole = True
+        if keys:  # an entry that is being applied may have become visible between the two counts
+            self._confirm()
         return counts
 
     def page(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[tuple[str, Any]]:

@@ -197,6 +197,27 @@ def test_scans_of_an_idle_dict_do_not_send_the_earlier_reads_to_the_node(tmp_pat
     assert not sent.called
 
 
+def test_reads_that_the_node_answers_fit_each_other(tmp_path):
+    """Without a local copy, a listing of all keys must fit an earlier count. A page must fit an earlier read, even if
+    it is newer than the revision that the node reports for it."""
+    with alone(tmp_path / "d", "connected-none", options=QUICK, timeout=60) as d:
+        d.update(a=1, b=1)
+        keyspace = Keyspace(copy_of(d), QUICK)
+        current, counted, paged = (RemoteReadSet(copy_of(d), keyspace) for _ in range(3))
+        assert current.count([]) == counted.count([]) == (2, 0) and len(current.everything("")) == 2
+        assert paged.find("a") and paged.is_present("b") is None
+        d.update(a=2, b=2, c=2)
+        with pytest.raises(Changed):
+            counted.everything("")
+        _, page = keyspace.pairs("b", None, 1)
+        with (
+            mock.patch.object(keyspace, "pairs", return_value=(paged.revision, page)),
+            mock.patch.object(paged, "_is_current", return_value=True),  # the copy hasn't heard of the write yet
+            pytest.raises(Changed),
+        ):
+            paged.page("b", None, 1)
+
+
 HARMLESS = {
     "setdefault": lambda d: d.setdefault("a", 0),
     "add": lambda d: d.add("a", 0, ttl=3600),
