@@ -47,7 +47,7 @@ def adopt_entries(keys: KeyMap, op: cmd.AdoptEntries) -> cmd.Result:
 def adopt_new(keys: KeyMap, rows: list[KeyChange]) -> None:
     """If any of these changes stores a new key that is named like an entry, add it to its stream or queue."""
     for row in with_keep_alive(rows):
-        if row.previous is None and row.value is not None and row.key[-DIGITS:].isdigit():
+        if row.previous is None and row.key[-DIGITS:].isdigit():
             key = canonical_key(row.key)
             item = keys.items.get(key)
             if type(key) is str and item is not None and item.position == row.position:
@@ -153,7 +153,10 @@ def set_job_error(keys: KeyMap, op: cmd.SetJobError) -> cmd.Result:
 
 def cancel_job(keys: KeyMap, op: cmd.CancelJob) -> cmd.Result:
     """Apply `CancelJob`."""
-    return _position_of(keys, op) is not None and keys.remove(key_of(op.prefix, op.number)) is not None
+    if _position_of(keys, op) is None:
+        return False
+    keys.remove(key_of(op.prefix, op.number))
+    return True
 
 
 def destroy_entries(keys: KeyMap, op: cmd.DestroyEntries) -> cmd.Result:

@@ -174,10 +174,9 @@ def summaries_in(keys: KeyMap, ranges: list[KeyRange]) -> list[tuple[int, int]]:
 
 
 def transact_under(keys: KeyMap, op: cmd.TransactUnder) -> cmd.Result:
-    """Like `transact`, but first check the ranges that the transaction has read."""
-    if _ranges_are_unchanged(keys, op):
-        return transact(keys, op)
-    return conflicts(op, keys.items, keys.revision) or []
+    """Like `transact`, but also check the ranges that the transaction has read."""
+    changed_keys = conflicts_under(keys, op)
+    return _write(keys, op) if changed_keys is None else changed_keys
 
 
 def conflicts_under(keys: KeyMap, op: cmd.TransactUnder) -> list[bytes] | None:
@@ -197,8 +196,11 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
     """Apply a transaction, and return its revision. If keys have changed since the transaction read them, return these
     keys instead. If an increment fails, return its key. In both cases, nothing is written."""
     changed_keys = conflicts(op, keys.items, keys.revision)
-    if changed_keys is not None:
-        return changed_keys
+    return _write(keys, op) if changed_keys is None else changed_keys
+
+
+def _write(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
+    """Apply the writes of a transaction that has no conflict."""
     if op.writes and _ONLY_PUT.issuperset(map(type, op.writes)):  # most transactions
         return keys.store_all([(write.key, write.value) for write in op.writes])  # type: ignore[union-attr]  # all are `Put`s
     if _ONLY_DELETE.issuperset(map(type, op.writes)):

@@ -167,6 +167,86 @@ def test_a_range_counts_only_what_may_be_read(machine):
     assert Session(machine)(after_scan(3, 3), after_scan(1, 1)) == [[], 4]  # [] is a conflict, 4 the new revision
 
 
+@pytest.mark.parametrize("changed", ["other/a", "own/a", "own/new", "flags/a"])
+def test_each_readable_part_of_a_fenced_transactions_ranges_is_checked(machine, changed):
+    """With a fence and several ranges, too, a write is a conflict if and only if the token may read its key."""
+    session = Session(machine)
+    perform(machine, put("flags/a"), put("own/a"), put(changed))
+    _, fence = session(cmd.OpenLease(1, 1000), acquire("own/lock", 1, 1))
+    ranges = [(KeyRange("f"), 1, 1), (KeyRange(""), 2, 2)]
+    commit = cmd.TransactUnder([], [put("own/b")], ranges=ranges, read_at=2)
+    assert session(cmd.Fenced("own/lock", fence, commit)) == [4 if changed == "other/a" else []]
+
+
+def test_the_right_to_read_allows_no_change(machine):
+    """That holds for keys, prefixes, queues and locks, however the write is wrapped, and whoever sends it."""
+    key = encode_key("flags/a")
+    job = cmd.PutJob("flags/q/", encode(1), 0, 0)
+    session = Session(machine)
+    _, fence = session(cmd.OpenLease(1, 1000), acquire("own/lock", 1, 1))
+    for operation in (
+        cmd.Expire(key, 1),
+        cmd.Update([(encode_key("own/a"), encode(1)), (key, encode(1))]),
+        cmd.Fenced("own/lock", fence, cmd.Transact([], [cmd.Expiring(put("flags/a"), 1, None)])),
+        cmd.DeletePrefix("flags/"),
+        cmd.DeletePrefix("own"),
+        cmd.Clear(),
+        cmd.Transact([], [cmd.Enqueue(job)]),
+        cmd.TakeJob("flags/q/", 2, 1, False),
+        acquire("flags/lock", 2, 1),
+        cmd.BreakLock("flags/lock", 1),
+    ):
+        assert is_denied(*session(operation)) and is_denied(apply_operation(machine, cmd.AsToken("id", operation)))
+
+
+@pytest.mark.parametrize(("read", "write"), [((), None), (("flags/a",), None), (("",), ()), (None, ("own/a",))])
+def test_the_loss_of_any_right_closes_the_sessions(machine, read, write):
+    """A narrower prefix is a loss, and so is one that may now only be read."""
+    sessions = [Session(machine), Session(machine)]
+    apply_operation(machine, cmd.UpdateToken("app", read, write, False, None))
+    assert [session() for session in sessions] == [Refusal.NO_SESSION] * 2
+
+
+def test_a_session_is_still_restricted_after_a_restart(machine):
+    """Its token has the same rights and leases."""
+    session = Session(machine)
+    session(cmd.OpenLease(1, 1000))
+    machine.take_changes()
+    session.machine = reloaded(machine)
+    assert is_denied(*session(put("flags/a"))) and session(cmd.RenewLeases([1])) == [1]
+
+
+def test_a_token_can_not_learn_of_keys_and_locks_through_conditions(machine):
+    """The checks of a transaction and a fence need the right to read, and no more."""
+    session = Session(machine)
+    perform(machine, cmd.OpenLease(LEASE, 1000), acquire("flags/a", 1, LEASE), acquire("other/a", 2, LEASE))
+    for fence, name in enumerate(["flags/a", "other/a"], 1):
+        checked = cmd.Transact([(encode_key(name), None)], [put("own/a")])
+        results = session(checked, cmd.Fenced(name, fence, put("own/a")))
+        assert all(map(is_denied, results)) if name == "other/a" else results == [1, 2]
+
+
+def test_a_token_may_wait_for_its_writes_and_close_its_own_session(machine):
+    """Neither needs the right to any key."""
+    session = Session(machine)
+    assert session(cmd.Remove(encode_key(None), 0), cmd.CloseSession(session.number)) == [None, True]
+    assert session() is Refusal.NO_SESSION
+
+
+def test_a_token_may_repeat_its_own_ids(machine):
+    """A lease that is listed twice counts once. The id of a request for a lock means nothing to a queue."""
+    session = Session(machine)
+    session(cmd.OpenLease(1, 1000), acquire("own/lock", 2, 1))
+    assert session(cmd.RenewLeases([1, 1]), cmd.TakeJob("own/q/", 2, 1, False)) == [1, False]
+
+
+def test_a_token_can_not_take_others_out_of_the_line_for_a_lock(machine):
+    """The request of another program goes on waiting, and gets the lock in its turn."""
+    perform(machine, cmd.OpenLease(LEASE, 1000), acquire("own/lock", HOLDS, LEASE), acquire("own/lock", WAITS, LEASE))
+    assert Session(machine)(cmd.ReleaseLock("own/lock", WAITS)) == [None]
+    assert perform(machine, cmd.ReleaseLock("own/lock", HOLDS), cmd.ReleaseLock("own/lock", WAITS)) == [True, True]
+
+
 def others_state(machine):
     """Let a program without a token hold a lock and a job, and wait for another job, all under the token's prefix."""
     perform(
@@ -306,6 +386,44 @@ def test_leases_requests_and_queues_are_limited(machine, monkeypatch):
         assert [*map(is_denied, found)] == [False, False, False, True, True]
 
 
+def test_a_token_at_its_limits_can_use_what_it_has(machine, monkeypatch):
+    """Only new leases, queues and streams count, and only the token's own."""
+    for name in ("LEASES_MAX", "SERIES_MAX"):
+        monkeypatch.setattr(guard, name, 1)
+    perform(machine, cmd.OpenLease(LEASE, 1000), cmd.Append("flags/s/", encode(1), None))
+    session = Session(machine)
+    append = cmd.Append("own/s/", encode(1), None)
+    assert session(cmd.OpenLease(1, 1000), cmd.Transact([], [cmd.Enqueue(append)] * 2)) == [True, 2]
+    assert session(cmd.OpenLease(1, 1000), append, cmd.CancelJob("own/absent/", 1)) == [True, 3, False]
+
+
+@pytest.mark.parametrize(("others", "admitted"), [(9, 91), (10, 100)])
+def test_requests_of_others_use_up_less_than_a_tenth_of_a_batch(machine, monkeypatch, others, admitted):
+    """While all programs together have few requests, their total stands for the token's. All members must agree on
+    that. Requests for jobs count like those for locks."""
+    monkeypatch.setattr(guard, "REQUESTS_MAX", 100)
+    perform(machine, cmd.OpenLease(LEASE, 1000), *(acquire("other/lock", n + 1, LEASE) for n in range(others)))
+    session = Session(machine)
+    session(cmd.OpenLease(1, 1000))
+    takes = [cmd.TakeJob("own/q/", n + 1, 1, True) for n in range(120)]
+    assert session(*takes[:105]).count(None) == admitted
+    assert session(*takes[105:]).count(None) == 100 - admitted
+
+
+def test_a_short_request_may_have_exactly_the_most_bytes(machine, monkeypatch):
+    """Its name, holder and info count together, in UTF-8."""
+    monkeypatch.setattr(guard, "LONG_REQUESTS_MAX", 0)
+    longest = replace(acquire("own/lock", 1, 1), info="é" * 243)
+    _, fence, refused = Session(machine)(cmd.OpenLease(1, 1000), longest, replace(longest, request=2, holder="holder2"))
+    assert fence == 1 and is_denied(refused)
+
+
+def test_results_have_the_same_size_in_every_release():
+    """The sizes decide which operations are refused, so they don't depend on the wording of errors."""
+    results = [None, 7, b"abc", [b"abc", b""], "LeaseLost: in these words", "LeaseLost: or in those"]
+    assert [guard.result_bytes([each]) for each in results] == [32, 32, 35, 99, 256, 256]
+
+
 def test_only_the_first_requests_may_have_long_texts(machine, monkeypatch):
     """A token may have only `LONG_REQUESTS_MAX` lock requests with long names, but further short ones. All requests for
     a lock are stored in one row, which is rewritten at each change.
@@ -386,6 +504,24 @@ def test_a_transaction_can_not_multiply_a_huge_number(machine):
     assert is_denied(*session(cmd.Transact([], [huge, *[add] * 1000])))
     assert session(cmd.Transact([], [huge, add]), cmd.Transact([], [put("own/n"), cmd.Delete(add.key)])) == [1, 2]
     assert session(cmd.Transact([], [add] * 1000)) == [3]
+
+
+@pytest.mark.parametrize(("source", "allowed"), [("stored", 2), ("by", 4), ("default", 4)])
+def test_a_huge_number_counts_whatever_its_source(machine, monkeypatch, source, allowed):
+    """A batch's sums may have exactly `RESULT_BYTES_MAX` bytes. A stored number also counts for being decoded. Those of
+    up to `COMPARED_MAX` bytes don't count."""
+    huge = encode(256**5000)
+    monkeypatch.setattr(guard, "RESULT_BYTES_MAX", 4 * len(huge))
+    add = cmd.Increment(encode_key("own/n"), encode(1), encode(0))
+    if source == "stored":
+        perform(machine, cmd.Put(add.key, huge))
+    else:
+        add = replace(add, **{source: huge})
+    session = Session(machine)
+    assert is_denied(*session(cmd.Transact([], [add] * (allowed + 1))))
+    assert session(cmd.Transact([], [add] * allowed)) == [machine.revision]
+    monkeypatch.setattr(guard, "COMPARED_MAX", len(huge))
+    assert not any(map(is_denied, session(*[cmd.Transact([], [add])] * 5)))
 
 
 def outside(machine):

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import sys
-from collections import Counter
 
 import msgspec
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from replidict.fsm import commands as cmd
 from replidict.fsm.coordination import PER_ENTRY_MAX
-from replidict.fsm.queues import GIVEN_BACK, NUMBER_LIMIT, OUT_OF_TIME, TRIED_MAX, UNSEEN, WORKER_DIED, key_of
+from replidict.fsm.queues import GIVEN_BACK, OUT_OF_TIME, OVERWRITTEN, REMOVED, TOO_SLOW, TRIED_MAX, WORKER_DIED, key_of
+from replidict.fsm.size.total import size_of
 from replidict.fsm.values.codec import encode, encode_key
-from tests.support.state_machine import Log, apply_next, perform, reloaded
+from tests.support.line_interrupts import interrupt_at_line
+from tests.support.state_machine import Log, apply_next, perform
 from tests.support.storage import put
 
 Q = "q/"
@@ -97,6 +96,58 @@ def test_an_idle_worker_that_dies_uses_up_no_attempt():
     assert jobs(log) == [("running", 1, None)]
     log.tick(5500)
     assert jobs(log) == [("failed", 1, OUT_OF_TIME)]
+
+
+def test_the_backoff_doubles_up_to_a_minute():
+    """A job that is given back is free at once after its first attempt, and then after 1, 2, 4, ... seconds."""
+    log = new_log()
+    for operation in (PUT, take(1), cmd.GiveBackJob(1, None)):
+        log.perform(operation)
+    for seconds in (1, 2, 4, 8, 16, 32, 60, 60):
+        assert log.perform(take(1)) is True
+        log.perform(cmd.GiveBackJob(1, None))
+        due = log.machine.coordination.clock.now + 1000 * seconds
+        log.tick(due - 1)
+        assert jobs(log)[0][0] == "delayed"
+        log.tick(due)
+
+
+@pytest.mark.parametrize(
+    ("operation", "reason"),
+    [
+        (cmd.CancelJob(Q, 1), REMOVED),
+        (cmd.Clear(), REMOVED),
+        (put(key_of(Q, 1), "new"), OVERWRITTEN),
+        (PUT, TOO_SLOW),
+        (finish(1, 7), None),
+        (transaction(writes=[finish(1, 7)]), None),
+        (cmd.GiveBackJob(7, 0), None),
+    ],
+)
+def test_a_worker_can_tell_a_lost_job_from_one_that_it_has_ended(operation, reason):
+    """The reason for a loss is kept. In neither case can the worker finish the job once another one may have it."""
+    log = new_log()
+    for each in (PUT, take(7, limit_ms=500), operation):
+        log.perform(each)
+    log.tick(500)
+    log.perform(take(8))
+    assert log.machine.coordination.queues.taken_away.get(7) == reason
+    assert all("LeaseLost" in log.perform(each) for each in (finish(1, 7), transaction(writes=[finish(1, 7)])))
+
+
+@pytest.mark.parametrize("worker", [0, 20])
+def test_no_job_goes_to_a_worker_whose_lease_has_run_out(monkeypatch, worker):
+    """If many leases end at once, some are removed only by a later `Tick`. Their workers get no job meanwhile."""
+    monkeypatch.setattr("replidict.fsm.coordination.PER_ENTRY_MAX", 2)
+    log = new_log(5)
+    overdue = cmd.TakeJobAs(Q, 2, 3, True, 0, 0, worker)
+    for operation in (cmd.OpenLease(2, 100), cmd.OpenLease(3, 200), PUT, take(1), overdue, take_as(3, 30)):
+        log.perform(operation)
+    log.tick(200)
+    for operation in (PUT, cmd.PassJob(1, 0, "no", 10)):
+        log.perform(operation)
+    queues = log.machine.coordination.queues
+    assert ([*queues.waiting], [*queues.held]) == ([2], [3])
 
 
 def holder(log):
@@ -206,6 +257,96 @@ def test_entries_share_the_fate_of_their_transaction():
     assert cmd.Fenced("lock", 1, transaction(PUT)).needed_level() == 4
 
 
+def test_a_prefix_is_a_queue_or_a_stream():
+    """An operation for the other kind is refused, and changes nothing, even after a restart."""
+    log = new_log(5)
+    log.perform(cmd.Append(Q, VALUE, None))
+    log.reload()
+    for_jobs = [PUT, take(1), cmd.RetryJob(Q, 1), cmd.CancelJob(Q, 1), cmd.DestroyEntries(Q, True, [1], 1)]
+    for_jobs += [transaction(PUT, writes=[put("k", 1)])]
+    for_jobs += [transaction(writes=[put("k", 1), cmd.ImportJob(Q, 1, 0, 0, 0, False, None, None)])]
+    for operation in for_jobs:
+        assert "a stream, not a queue" in log.perform(operation)
+        assert not log.changes.rows and not log.changes.system_rows
+
+
+def test_a_prefix_need_not_be_ascii():
+    """Its entries have the same size as after a restart, so all members agree on when the dict is full."""
+    log = new_log(6)
+    append = cmd.Append("é/", VALUE, 1)
+    for operation in (append, append, transaction(append), cmd.PutJob("ü/", VALUE, 0, 0)):
+        log.perform(operation)
+        size = log.machine.item_bytes
+        log.reload()
+        assert log.machine.item_bytes == size
+
+
+def test_a_job_is_found_only_under_its_own_prefix():
+    """A number of 17 digits doesn't reach into a queue whose prefix ends with a digit."""
+    log = new_log()
+    log.perform(cmd.PutJob("q/1", VALUE, 0, 0))
+    assert log.perform(cmd.CancelJob(Q, 10**16 + 1)) is False and len(log.map) == 1
+
+
+def test_an_import_without_its_entry_adds_no_job():
+    """`ImportJob` only describes a key that the same transaction stores."""
+    log = new_log()
+    state = cmd.ImportJob(Q, 1, 0, 0, 0, False, None, None)
+    assert [log.perform(transaction(writes=writes)) for writes in ([state], [put("k", 1), state])] == [0, 1]
+    assert jobs(log) == []
+
+
+def test_a_transaction_trims_streams_in_pieces(monkeypatch):
+    """Each append may remove one old entry, and all of them together `PER_ENTRY_MAX` more."""
+    monkeypatch.setattr("replidict.fsm.queue_operations.PER_ENTRY_MAX", 3)
+    log = new_log()
+    log.perform(transaction(*[cmd.Append("s/", VALUE, None)] * 10, *[cmd.Append("s/", VALUE, 1)] * 2))
+    assert min(log.map) == key_of("s/", 6)
+
+
+@pytest.mark.parametrize("limit", [1, 1000], ids=["in bulk", "one by one"])
+def test_jobs_count_towards_a_quota_until_they_are_removed(monkeypatch, limit):
+    """A quota for all keys uses as many bytes as the dict, including the jobs' names and errors."""
+    monkeypatch.setattr("replidict.fsm.coordination.PER_ENTRY_MAX", limit)
+    log = new_log(6)
+    log.perform(cmd.SetQuota(Q, 10**6, False))
+    sizes = []
+    for operation in (PUT, unique("é"), PUT, take(1), cmd.EndAttempt(1, 0, "error"), cmd.DeletePrefix(Q)):
+        log.perform(operation)
+        sizes.append(log.machine.coordination.queues.text_bytes)
+        assert log.machine.quotas.accounts[Q].used_bytes == size_of(log.machine)
+    assert sizes == [0, 204, 204, 204, 414, 0]
+
+
+def test_a_job_may_expire_just_when_its_delay_ends():
+    """It is removed, and no worker gets it."""
+    log = new_log()
+    for operation in (cmd.PutJob(Q, VALUE, 0, 500), cmd.Expire(encode_key(key_of(Q, 1)), 500), take(1)):
+        log.perform(operation)
+    log.tick(500)
+    assert jobs(log) == [] and holder(log) is None
+
+
+def test_another_thread_never_sees_a_negative_count():
+    """That would make `len` fail. It counts before the queue exists, and at each line of a failed job's removal."""
+    machine = new_log().machine
+    queues = machine.coordination.queues
+    counts = {queues.count(Q)}
+
+    def count_at(line):
+        number, _, _ = perform(machine, PUT, take(1), cmd.EndAttempt(1, 0, fail=True))
+        return interrupt_at_line(
+            line,
+            work=lambda: machine.remove(key_of(Q, number)),
+            handler=lambda: counts.update([queues.count(Q), *queues.indexes[Q].counts()]),
+        )
+
+    line = 0
+    while count_at(line):
+        line += 1
+    assert counts == {0, 1}
+
+
 def test_a_worker_cannot_finish_a_value_that_it_never_saw():
     """If the key of a running job is overwritten, even in the same batch, the job is handed out again."""
     for writes in ([put(key_of(Q, 1), "new")], [cmd.Update([(encode_key(key_of(Q, 1)), encode("new"))])]):
@@ -241,60 +382,6 @@ def test_time_limits_end_in_pieces():
     for failed in (PER_ENTRY_MAX, PER_ENTRY_MAX + 5):
         log.tick(500)
         assert len(log.machine.coordination.queues.indexes[Q].failed) == failed
-
-
-REQUESTS = st.integers(1, 4)
-NUMBERS = st.sampled_from([1, 2, 3, 4, NUMBER_LIMIT - 1])
-KEYS = NUMBERS.map(lambda number: encode_key(key_of(Q, number)))
-ENTRIES = st.builds(cmd.PutJob, st.just(Q), st.just(VALUE), st.integers(0, 1), st.sampled_from([0, 0, 5])) | st.builds(
-    unique, st.sampled_from("ab")
-)
-IMPORTS = st.builds(
-    lambda number, *state: cmd.Transact([], [put(key_of(Q, number), 1), cmd.ImportJob(Q, number, 0, *state, None)]),
-    *(NUMBERS, st.sampled_from([0, 5]), st.integers(0, 1), st.booleans(), st.sampled_from([None, "a"])),
-)
-OPERATIONS = st.one_of(
-    ENTRIES,
-    IMPORTS,
-    st.builds(take, REQUESTS, st.integers(0, 2), st.sampled_from([0, 5])),
-    st.builds(cmd.TakeJob, st.just(Q), REQUESTS, st.just(1), st.booleans()),
-    st.builds(cmd.StartJob, REQUESTS, st.integers(0, 2), st.sampled_from([0, 5])),
-    st.builds(cmd.EndAttempt, REQUESTS, st.sampled_from([None, 0, 5, UNSEEN]), st.just("e"), *[st.booleans()] * 2),
-    st.builds(take_as, REQUESTS, st.integers(1, 2), st.integers(0, 1)),
-    st.builds(cmd.PassJob, REQUESTS, st.sampled_from([None, 5]), st.just("p"), st.integers(1, 2)),
-    st.builds(cmd.SetJobError, st.just(Q), NUMBERS, st.integers(0, 1), st.just("s")),
-    st.builds(cmd.FinishJob, KEYS, REQUESTS),
-    st.builds(transaction, ENTRIES, ENTRIES, writes=st.lists(st.builds(cmd.FinishJob, KEYS, REQUESTS), max_size=2)),
-    st.builds(cmd.RetryJob, st.just(Q), NUMBERS),
-    st.builds(cmd.CancelJob, st.just(Q), NUMBERS),
-    st.builds(cmd.Put, KEYS, st.just(encode("other"))),
-    st.builds(cmd.DestroyEntries, st.just(Q), st.just(True), st.lists(NUMBERS, unique=True), st.none() | NUMBERS),
-    st.sampled_from([cmd.EndLeases([1]), cmd.OpenLease(1, TTL), cmd.DeletePrefix(Q)]),
-)  # fmt: skip
-
-
-@pytest.mark.exhaustive
-@settings(max_examples=200)
-@given(batches=st.lists(st.lists(OPERATIONS, min_size=1, max_size=4), min_size=4, max_size=15))
-def test_counts_are_right_and_a_restart_changes_nothing(batches):
-    """After any operations, the counts match the jobs, and a node that restarts each time has the same state."""
-    machine = new_log(5).machine
-    restarted = new_log(5).machine
-    for now, batch in enumerate(batches):
-        assert perform(machine, *batch) == perform(restarted, *batch)
-        for each in (machine, restarted):
-            apply_next(each, cmd.encode(cmd.Tick(2 * now)))
-            each.take_changes()
-        restarted = reloaded(restarted)
-        queues = machine.coordination.queues
-        assert (machine.digest(), queues.jobs) == (restarted.digest(), restarted.coordination.queues.jobs)
-        states = Counter(job.state for job in queues.jobs.values())
-        counts = tuple(states[state] for state in ("waiting", "delayed", "running", "failed"))
-        assert (queues.indexes[Q].counts() if Q in queues.series else (0, 0, 0, 0)) == counts
-        assert not (queues.waiting and states["waiting"])
-        for name in "ab":
-            named = [job.number for job in queues.jobs.values() if job.unique == name and not job.failed]
-            assert queues.named(Q, name) == min(named, default=None)
 
 
 def steps_with(count):

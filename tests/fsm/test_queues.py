@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections import Counter
+from random import Random
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from replidict.fsm import commands as cmd
-from replidict.fsm.queues import NUMBER_LIMIT, UNSEEN, key_of
+from replidict.fsm.queues import GAPS_AT_MOST, LOST_AT_MOST, NUMBER_LIMIT, UNSEEN, is_numbered, key_of, number_in
 from replidict.fsm.values.codec import encode, encode_key
-from tests.support.state_machine import Log, perform, reloaded
+from tests.support.state_machine import Log, apply_next, perform
 from tests.support.storage import put
+from tests.support.tiers import EFFORT
 
 PREFIX = "jobs/"
 LEASES = [1, 2]
@@ -111,23 +111,26 @@ class Model:
         pass
 
 
-REQUESTS = st.integers(1, 5)
-STEPS = st.one_of(
-    st.tuples(st.just("put"), st.integers(-1, 1), st.sampled_from([0, 0, 0, 700])),
-    st.tuples(st.just("take"), REQUESTS, st.sampled_from(LEASES), st.booleans()),
-    st.tuples(st.just("back"), REQUESTS, st.sampled_from([None, 0, 300, UNSEEN])),
-    st.tuples(st.just("finish"), REQUESTS, st.integers(1, 6), st.booleans()),
-    st.tuples(st.just("remove"), st.integers(1, 6)),
-    st.tuples(st.just("lease"), st.sampled_from(LEASES), st.booleans()),
-    st.tuples(st.just("tick"), st.sampled_from([100, 1500, TTL])),
-    st.tuples(st.just("reload")),
-)
+def random_step(rng, model):
+    """Return the name of one of the model's methods, and its arguments."""
+    pick = rng.choice
+    request = rng.randint(1, 5)
+    number = pick([1, *model.jobs])
+    steps = {
+        ("put", rng.randint(-1, 1), pick([0, 0, 0, 700])): 3,
+        ("take", request, pick(LEASES), pick([False, True, True])): 6,
+        ("back", request, pick([None, None, 0, 300, UNSEEN])): 3,
+        ("finish", request, pick([number, model.holder(request) or number]), pick([False, True])): 3,
+        ("remove", number): 2,
+        ("lease", pick(LEASES), pick([False, True, True, True])): 2,
+        ("tick", pick([100, 100, 699, 700, 1500, TTL])): 2,
+        ("reload",): 1,
+    }
+    return rng.choices([*steps], weights=steps.values())[0]
 
 
-@pytest.mark.slow
-@settings(max_examples=300)
-@given(steps=st.lists(STEPS, max_size=40))
-def test_a_queue_does_what_its_model_does(steps: list[tuple[Any, ...]]) -> None:
+@pytest.mark.parametrize("seed", range(EFFORT))
+def test_a_queue_does_what_its_model_does(seed):
     """Jobs are granted to waiting requests by priority and number. They are given back when their worker's lease ends,
     can be delayed, and are finished once. A state machine that was saved and loaded behaves in the same way."""
     log = Log()
@@ -135,7 +138,9 @@ def test_a_queue_does_what_its_model_does(steps: list[tuple[Any, ...]]) -> None:
     for lease in LEASES:
         log.perform(cmd.OpenLease(lease, TTL))
         model.ends[lease] = TTL
-    for kind, *given_ in steps:
+    rng = Random(seed)
+    for _ in range(1000):
+        kind, *given_ = random_step(rng, model)
         assert _answer(log, kind, given_) == getattr(model, kind)(*given_), (kind, given_)
         queues = log.machine.coordination.queues
         there = {job.number: (job.request, job.attempts, job.lease) for job in queues.jobs.values()}
@@ -169,31 +174,62 @@ def _answer(log: Log, kind: str, given_: list[Any]) -> object:
     return result.partition(":")[0] if isinstance(result, str) else result
 
 
-ENTRIES = st.sampled_from([1, 2, 3, 9, NUMBER_LIMIT - 1]).map(lambda number: encode_key(key_of(PREFIX, number)))
-OPERATIONS = st.one_of(
-    st.builds(cmd.PutJob, st.just(PREFIX), st.just(encode(0)), st.sampled_from([0, 0, -1]), st.sampled_from([0, 0, 5])),
-    st.builds(cmd.TakeJob, st.just(PREFIX), REQUESTS, st.just(1), st.booleans()),
-    st.builds(cmd.GiveBackJob, REQUESTS, st.sampled_from([0, UNSEEN])),
-    st.builds(cmd.Put, ENTRIES, st.just(encode(0))),
-    st.builds(cmd.Delete, ENTRIES),
-    ENTRIES.map(lambda key: cmd.Transact([], [cmd.Delete(key), cmd.Put(key, encode(1))])),
-    st.sampled_from([cmd.AdoptEntries(PREFIX, True), cmd.DeletePrefix(PREFIX), cmd.Clear()]),
-)
+def test_workers_keep_their_order_after_a_restart():
+    """A worker that joins the line after others have left it is still the last one after a restart."""
+    log = Log()
+    job = cmd.PutJob(PREFIX, encode(0), 0, 0)
+    first, second, third, fourth = (cmd.TakeJob(PREFIX, request, 1, True) for request in (9, 8, 7, 6))
+    for operation in (cmd.OpenLease(1, TTL), first, second, third, job, job, fourth):
+        log.perform(operation)
+    log.reload()
+    log.perform(job)
+    assert [*log.machine.coordination.queues.waiting] == [fourth.request]
 
 
-@pytest.mark.slow
-@settings(max_examples=500)
-@given(batches=st.lists(st.lists(OPERATIONS, min_size=1, max_size=3), max_size=12))
-def test_a_restart_finds_the_same_jobs(batches: list[list[cmd.Operation]]) -> None:
-    """After any queue operations, a reloaded state has the same jobs, although most jobs have no row of their own. That
-    includes jobs whose keys a program has stored directly.
-    """
-    machine = Log().machine
-    perform(machine, cmd.OpenLease(1, TTL))
-    for batch in batches:
-        perform(machine, *batch)
-        machine.take_changes()
-        assert reloaded(machine).coordination.queues.jobs == machine.coordination.queues.jobs
+def test_only_a_prefix_and_16_digits_make_an_entry():
+    """Other keys belong to the program, so no queue hands them out, and no stream removes them."""
+    entry = key_of("p/", 7)
+    assert number_in("p/", entry) == 7 and number_in("q/", entry) is None and is_numbered(entry)
+    others = [7, entry.encode(), "p/07", entry[2:], key_of("p/", 0), key_of("p/", NUMBER_LIMIT)]
+    for key in (*others, entry[:-1] + "x", entry[:-1] + "\N{ARABIC-INDIC DIGIT SEVEN}"):
+        assert number_in("p/", key) is None and not is_numbered(key)
+
+
+def test_a_restart_finds_the_jobs_among_other_keys():
+    """A job with a huge number stays a job, and keys that only resemble jobs don't become any."""
+    log = Log()
+    job = cmd.PutJob(PREFIX, encode(0), 0, 0)
+    others = [7, None, key_of(PREFIX, 0), key_of("other/", 1), key_of(PREFIX, 2).encode(), (key_of(PREFIX, 2),)]
+    for operation in (job, *(put(key, 0) for key in others), put(key_of(PREFIX, NUMBER_LIMIT - 1), 0), job):
+        log.perform(operation)
+    log.reload()
+    numbers = [job.number for job in log.machine.coordination.queues.jobs.values()]
+    assert sorted(numbers) == [1, NUMBER_LIMIT - 1, NUMBER_LIMIT]
+
+
+def test_no_number_is_reused_after_a_recovery():
+    """Every queue and stream skips the numbers that lost entries may have had. `keep` doesn't count them."""
+    log = Log()
+    additions = [cmd.PutJob(PREFIX, encode(0), 0, 0), cmd.Append("s/", encode(0), 2)]
+    perform(log.machine, *additions)
+    log.machine.take_changes()
+    apply_next(log.machine, cmd.encode(cmd.Tick(0, token=1000)))
+    log.machine.take_changes()
+    log.reload()
+    assert [*map(log.perform, additions)] == [LOST_AT_MOST + 2] * 2 and len(log.map) == 4
+    log.perform(additions[1])
+    assert key_of("s/", 1) not in log.map and len(log.map) == 4
+
+
+@pytest.mark.parametrize(("gaps", "is_trimmed"), [(GAPS_AT_MOST, True), (GAPS_AT_MOST + 1, False)])
+def test_imported_entries_are_trimmed_up_to_a_number_of_gaps(gaps, is_trimmed):
+    """The order in which they were stored doesn't matter, and consecutive numbers have no gap."""
+    log = Log()
+    numbers = [*range(2 * gaps + 2, 0, -2), 1]
+    log.perform(cmd.Transact([], [put(key_of("p/", number), 0) for number in numbers]))
+    log.perform(cmd.AdoptEntries("p/", False))
+    assert log.perform(cmd.Append("p/", encode(0), 1)) == max(numbers) + 1
+    assert len(log.map) == (1 if is_trimmed else len(numbers) + 1)
 
 
 def test_an_ordinary_job_has_no_row() -> None:
@@ -239,6 +275,51 @@ def test_gaps_between_imported_entries_do_not_count() -> None:
         assert len(log.map) == (3 if kept == 3 else kept - 1 + 3)
 
 
+def stream_or_queue(numbers, *, jobs):
+    """Return a log at feature level 6 whose prefix "p/" has these entries."""
+    log = Log()
+    apply_next(log.machine, cmd.encode(cmd.RaiseLevel(6)))
+    log.perform(cmd.Transact([], [put(key_of("p/", number), 0) for number in numbers]))
+    log.perform(cmd.AdoptEntries("p/", jobs))
+    return log
+
+
+@pytest.mark.parametrize(("jobs", "number"), [(True, 2), (False, 3)])
+def test_an_old_entry_changes_the_gaps_only_if_a_stream_did_not_count_it(monkeypatch, jobs, number):
+    """Otherwise the row stays as it is, as in earlier releases, even if it has too many gaps."""
+    monkeypatch.setattr("replidict.fsm.queues.GAPS_KEPT", 0)
+    log = stream_or_queue([1, 3], jobs=jobs)
+    row = log.machine.system_rows["series:p/"]
+    write = put(key_of("p/", number), 1)
+    log.perform(cmd.Transact([], [cmd.Delete(write.key), write]))
+    assert log.machine.system_rows["series:p/"] == row
+
+
+def test_a_key_that_a_batch_stores_twice_is_one_job():
+    """The first one was removed in between, and leaves no job behind."""
+    machine = stream_or_queue([], jobs=True).machine
+    write = put(key_of("p/", 1), 0)
+    perform(machine, write, cmd.Delete(write.key), write)
+    assert machine.coordination.queues.count("p/") == 1
+
+
+def test_a_stream_looks_for_only_so_many_undone_entries(monkeypatch):
+    """When an old entry comes back, the deleted newest ones become a gap, but at most `UNDONE_AT_MOST` of them."""
+    monkeypatch.setattr("replidict.fsm.queues.UNDONE_AT_MOST", 2)
+    log = stream_or_queue([2, 3, 4, 5], jobs=False)
+    log.perform(cmd.DeletePrefix("p/"))
+    log.perform(put(key_of("p/", 1), 0))
+    assert log.machine.coordination.queues.series["p/"].gaps == ((4, 5),)
+
+
+def test_a_reader_keeps_its_view_while_many_entries_are_trimmed():
+    """Lowering `keep` removes them in bulk, which a listing that has begun doesn't notice."""
+    log = stream_or_queue(range(1, 1101), jobs=False)
+    view = log.machine.frozen_view(if_small=True)
+    log.perform(cmd.Append("p/", encode(0), 1))
+    assert len([*view]) == 1100 and [*log.map] == [key_of("p/", 1101)]
+
+
 def test_only_keys_that_are_new_since_a_revision_are_searched() -> None:
     """`AdoptEntries` with a revision finds all entries that were stored after that revision, even among
     other changes.
@@ -253,6 +334,14 @@ def test_only_keys_that_are_new_since_a_revision_are_searched() -> None:
     assert log.machine.coordination.queues.count("p/") == 2
     log.perform(cmd.AdoptEntries("q/", True, log.machine.revision))
     assert log.machine.coordination.queues.count("q/") == 0
+
+
+def test_keys_from_before_that_revision_are_not_adopted():
+    """All members take the sender's word that the prefix was empty then."""
+    log = Log()
+    revision = log.perform(put(key_of("p/", 1), 0))
+    log.perform(cmd.AdoptEntries("p/", True, revision))
+    assert log.machine.coordination.queues.count("p/") == 0
 
 
 def test_entries_that_were_imported_are_taken_over() -> None:

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from decimal import Decimal
+from random import Random
 from typing import Any
 
 import msgspec
@@ -16,11 +17,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from replidict.fsm import commands as cmd
+from replidict.fsm.key_range import KeyRange
 from replidict.fsm.state_machine import StateMachine
-from replidict.fsm.transactions import DIGITS, add
+from replidict.fsm.transactions import DIGITS, add, conflicts_under
 from replidict.fsm.values.codec import decode, encode, encode_key
-from tests.support.state_machine import apply_operation, increment, machine_after, new_state_machine
+from tests.support.state_machine import Log, apply_operation, increment, machine_after, new_state_machine, perform
 from tests.support.storage import put
+from tests.support.tiers import EFFORT
 
 KEYS = ["a", "b", "c", 1, True]
 """`1` and `True` are the same key."""
@@ -32,19 +35,16 @@ def content(machine: StateMachine) -> list[tuple[Any, Any, int]]:
 
 # -- against a plain model -------------------------------------------------------------------------------------------
 
-_numbers = st.integers(0, 5) | st.floats(-4, 4, width=16) | st.decimals(-4, 4, places=1)
-_values = _numbers | st.sampled_from(["text", None, True])
-_keys = st.sampled_from(KEYS)
-_writes = st.one_of(
-    st.tuples(st.just("put"), _keys, _values),
-    st.tuples(st.just("delete"), _keys, st.none()),
-    st.tuples(st.just("increment"), _keys, _numbers),
-)
-_steps = st.tuples(
-    st.lists(st.tuples(_keys, st.sampled_from(["as it is", "absent", "older", "newer"])), max_size=3),
-    st.sampled_from([None, None, "as it is", "older"]),
-    st.lists(_writes, max_size=4),
-)
+NUMBERS = [0, 1, 5, -2.5, Decimal("0.1")]
+
+
+def random_transaction(rng):
+    """Return how a transaction has seen some keys, how it has seen the whole dict, and its writes."""
+    pick = rng.choice
+    arguments = {"put": [*NUMBERS, "text", None, True], "delete": [None], "increment": NUMBERS}
+    checks = [(pick(KEYS), pick(["as it is"] * 6 + ["absent", "older", "newer"])) for _ in range(rng.randint(0, 3))]
+    writes = [(kind, pick(KEYS), pick(arguments[kind])) for kind in rng.choices([*arguments], k=rng.randint(0, 4))]
+    return checks, pick([None, None, None, "as it is", "older"]), writes
 
 
 class Model:
@@ -77,15 +77,15 @@ class Model:
         return self.revision
 
 
-@pytest.mark.slow
-@settings(max_examples=300)
-@given(st.lists(_steps, max_size=8))
-def test_a_transaction_does_what_a_dict_that_is_copied_would(steps: list[Any]) -> None:
+@pytest.mark.parametrize("seed", range(EFFORT))
+def test_a_transaction_does_what_a_dict_that_is_copied_would(seed):
     """If every check holds, a transaction applies all its writes in order, with one revision. Otherwise it applies
     none. Contents, order, revisions and results are those of the model."""
     machine = new_state_machine()
     model = Model()
-    for wanted, whole_wanted, writes in steps:
+    rng = Random(seed)
+    for _ in range(1000):
+        wanted, whole_wanted, writes = random_transaction(rng)
         checks: list[tuple[Any, int | None]] = []
         for key, kind in wanted:
             present = model.content.get(key, (None, None))[1]
@@ -103,6 +103,92 @@ def test_a_transaction_does_what_a_dict_that_is_copied_would(steps: list[Any]) -
             (key, repr(value), revision) for key, (value, revision) in model.content.items()
         ]
         assert machine.revision == machine.settled == model.revision
+
+
+RANGES = {
+    KeyRange("a"): {"a", "a1", "a2", "a3"},
+    KeyRange("a", "a1", "a3"): {"a1", "a2"},
+    KeyRange("", "a3"): {"a3", "b", "b1"},
+    KeyRange("b", behind="b1"): {"b"},
+}
+
+
+@pytest.mark.parametrize("other_keys", [0, 500], ids=["scanned", "indexed"])
+def test_a_transaction_conflicts_if_and_only_if_one_of_its_ranges_has_changed(other_keys):
+    """Adding, replacing or removing a key in any of its ranges is a conflict, even if their count stays the same."""
+    rng = Random(0)
+    machine = machine_after(*(put(f"{number}", 0) for number in range(other_keys)))
+
+    def revisions(keys):
+        return {key: machine.items[key].revision for key in keys if key in machine.items}
+
+    for _ in range(300):
+        seen = {each: revisions(RANGES[each]) for each in rng.sample([*RANGES], rng.randint(0, 3))}
+        ranges = [(each, len(keys), max(keys.values(), default=0)) for each, keys in seen.items()]
+        checked = revisions(["b1"])
+        checks = [(encode_key("b1"), checked.get("b1"))]
+        commit = cmd.TransactUnder(checks, [put(None, 0)], ranges=ranges, read_at=machine.revision)
+        for key in rng.sample(["a", "a1", "a2", "a3", "b", "b1", 7], rng.randint(0, 2)):
+            apply_operation(machine, rng.choice([put(key, 0), cmd.Delete(encode_key(key))]))
+        conflict = None
+        if revisions(["b1"]) != checked:
+            conflict = [encode_key("b1")]
+        elif any(revisions(RANGES[each]) != keys for each, keys in seen.items()):
+            conflict = []
+        revision = machine.revision + (conflict is None)
+        assert conflicts_under(machine, commit) == conflict
+        assert apply_operation(machine, commit) == (revision if conflict is None else conflict)
+        assert machine.revision == revision
+
+
+def test_ranges_are_not_checked_at_the_revision_at_which_they_were_read():
+    """All members take the sender's word for them then."""
+    commit = cmd.TransactUnder([], [put("a", 0)], ranges=[(KeyRange("b"), 1, 1)], read_at=0)
+    assert perform(new_state_machine(), commit, commit) == [1, []]
+
+
+def test_ranges_may_overlap():
+    """A transaction commits even if its ranges together have more keys than the dict."""
+    machine = machine_after(cmd.Transact([], [put(f"{number:03}", 0) for number in range(500)]))
+    commit = cmd.TransactUnder([], [put("a", 0)], ranges=[(KeyRange("00"), 10, 1)] * 60, read_at=0)
+    assert perform(machine, *[commit] * 30) == [*range(2, 32)]  # each commit builds a part of the index
+
+
+def test_keys_get_their_place_when_they_are_inserted():
+    """As in a dict, a key that is written twice keeps its place, unless it is removed in between."""
+    writes = [put("a", 1), put("b", 1), put("c", 1), cmd.Delete(encode_key("b")), put("b", 2), put("a", 2)]
+    assert [*machine_after(cmd.Transact([], writes)).items] == ["a", "c", "b"]
+
+
+@pytest.mark.parametrize(
+    ("writes", "deadline"),
+    [
+        ([put("a", 2)], None),
+        ([increment("a")], 100),
+        ([cmd.Rewrite(encode_key("a"), encode(2))], 100),
+        ([put("a", 1), increment("a")], None),
+        ([cmd.Delete(encode_key("a")), increment("a", 2)], None),
+        ([cmd.Expiring(put("a", 1), 200, None), increment("a")], 200),
+        ([cmd.Expiring(put("a", 2), None, 1)], 300),
+    ],
+)
+def test_only_increments_and_rewrites_keep_the_expiry_of_a_key(writes, deadline):
+    """Any other write of a transaction gives the key its own ttl or lease, or makes it permanent."""
+    log = Log()
+    for operation in (cmd.OpenLease(1, 300), cmd.Expiring(put("a", 1), 100, None), cmd.Transact([], writes)):
+        log.perform(operation)
+    log.tick((deadline or 1000) - 1)
+    assert log.map == {"a": 2}
+    log.tick(deadline or 1000)
+    assert ("a" in log.map) == (deadline is None)
+
+
+def test_a_transaction_with_an_ended_lease_writes_nothing():
+    """The lease of each write is checked before the first change."""
+    machine = machine_after(cmd.OpenLease(1, 100))
+    writes = [put("a", 1), cmd.Expiring(put("b", 1), None, 1), cmd.Expiring(put("c", 1), None, 2)]
+    assert apply_operation(machine, cmd.Transact([], writes)).startswith("LeaseLost")
+    assert content(machine) == [] and machine.revision == 0
 
 
 def test_a_conditional_write_has_the_result_of_earlier_releases() -> None:
@@ -135,6 +221,9 @@ def test_what_cannot_be_read_changes_nothing() -> None:
         (0.5, 1, 1.5),
         (0.1, 0.2, 0.1 + 0.2),
         (1e16, 2.9999, 10_000_000_000_000_002.0),  # rounding twice, as i386 does, gives 4 at the end
+        (2**53 + 1, 0.5, 2.0**53),  # as in Python, the int is rounded first
+        (0.5, 2**53 + 1, 2.0**53),
+        (2 * 10**722, Decimal(-2 * 10**722), Decimal(0)),  # the longest int, of 2,400 bits
         (5e-324, -5e-324, 0.0),
         (-0.0, -0.0, -0.0),
         (-0.0, 0, 0.0),
@@ -182,6 +271,7 @@ def test_other_kinds_are_refused(present: Any, by: Any) -> None:
         (Decimal("1E+700"), 1),
         (10**700, Decimal("0.5")),
         (2 ** (4 * DIGITS), Decimal(0)),
+        (10**723, Decimal(-(10**723))),
         (Decimal("9E+425000000"), Decimal("9E+425000000")),
         (Decimal("1E+1000000000"), Decimal("1E+1000000000")),
     ],
@@ -191,6 +281,15 @@ def test_what_cannot_be_kept_is_refused(present: Any, by: Any) -> None:
     machine = machine_after(put("n", present))
     assert apply_operation(machine, increment("n", by)) is False
     assert machine.items["n"].value == encode(present) and machine.revision == 1
+
+
+@pytest.mark.parametrize("other", [True, "1"])
+def test_decoded_values_must_be_numbers(other):
+    """With a custom codec, the program adds the values itself, by the same rules."""
+    assert add(1, 0.5) == 1.5
+    for pair in (other, 1), (1, other):
+        with pytest.raises(TypeError, match="only int, float and Decimal"):
+            add(*pair)
 
 
 def test_a_nan_has_one_form() -> None:
