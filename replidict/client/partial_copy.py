@@ -130,7 +130,7 @@ class PartialCopy(RemoteCopy):
     @property
     @override
     def is_receiving_state(self) -> bool:
-        return super().is_receiving_state or (bool(self._update) and not self.reads.is_served)
+        return bool(self._update) and not self.reads.is_served
 
     @override
     def copy_timeout(self, seconds: float) -> ReplidictError:
@@ -518,7 +518,6 @@ class PartialCopy(RemoteCopy):
             if type(each) is fx.Row and each.revision >= history.newest and canonical_key(each.key) in self._pinned:
                 history.keep([KeyChange(each.position, each.key, b"", each.revision, None, "set")])
                 history.newest = each.revision
-                history.announced = each.revision
 
     def _apply_leases(self, states: list[fx.LeaseState], has_gap: bool) -> None:
         clock = self.machine.coordination.clock
@@ -535,6 +534,11 @@ class PartialCopy(RemoteCopy):
                 self._standings.pop(each.request, None)
             else:
                 self._standings[each.request] = each
+
+    @override
+    def become_read_only(self, why: str) -> None:
+        super().become_read_only(why)
+        self._watches.wake_all()
 
     @override
     def stop(self, failure: ReplidictError) -> None:

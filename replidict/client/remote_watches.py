@@ -180,6 +180,6 @@ class RemoteWatches:
             self._changed.pop().wake()
 
     def wake_all(self) -> None:
-        """Wake all readers, because the copy has stopped."""
+        """Wake all readers, because no further change will arrive."""
         for history in list(self._histories.values()):
             history.cursor.wake()

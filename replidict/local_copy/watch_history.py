@@ -705,10 +705,7 @@ class Tap:
     def has_lost(self) -> bool:
         """Whether changes were dropped that may be of interest, and have not been taken."""
         history = self._history
-        first = self.first
-        if first is None or self.revision >= history.oldest:
-            return False
-        return first < 0 or (first < history.end and not history.batch(first))
+        return self.first is not None and self.revision < history.oldest and not history.batch(self.first)
 
     def take(self) -> range | None:
         """Return the numbers of the batches that may have relevant changes since the last call, or None if some of them

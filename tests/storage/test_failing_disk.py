@@ -11,6 +11,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from io import FileIO
 from itertools import count
@@ -413,6 +414,8 @@ def test_a_restore_says_which_part_it_can_save(tmp_path, where):
     command = advised_command(killed)
     refused = run_cli(*command)
     assert refused.exit_code == 5 and f"--at {saved}" in refused.output
+    with pytest.raises(StorageError, match=f"--at {saved}"):
+        ReplicatedDict.restore(killed, command[-1], at=datetime.now(UTC) + timedelta(seconds=30))
     assert run_cli(*command, "--at", saved).exit_code == 0
     assert content_of(command[-1]) == dict(list(ORDERS.items())[:saved])
 
@@ -513,6 +516,8 @@ def test_a_restore_without_the_database_must_be_confirmed(tmp_path):
     (lost / FILE_NAME).unlink()
     refused = run_cli("restore", lost, tmp_path / "new")
     assert refused.exit_code == 5 and "is missing" in refused.output and "--at 20" in refused.output
+    with pytest.raises(StorageError, match="is missing"):
+        ReplicatedDict.restore(lost, tmp_path / "new", at=datetime.now(UTC) + timedelta(seconds=30))
     assert run_cli("restore", lost, tmp_path / "new", "--at", 20).exit_code == 0
     assert run_cli("restore", tmp_path / "copy", tmp_path / "other").exit_code == 0
 

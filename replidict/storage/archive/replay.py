@@ -482,7 +482,7 @@ def _follows_write_by(stamp: Stamp, seconds: float) -> bool:
 def _was_reached_by(source: Contents, index: int, seconds: float) -> bool:
     """Whether the times of the archive's files show that the state at `index` already existed at a time."""
     # The log has no gap from `span_start` to `index`. It is enough if a segment in that range was complete by then.
-    span_start = next((first for first, last in source.spans if first <= index + 1 and index <= last), index + 1)
+    span_start = next((first for first, last in source.spans if index <= last), index + 1)
     if any(span_start <= file.first <= index and 0 < file.time <= seconds for file in source.segments):
         return True
     # Otherwise, an earlier snapshot must have the same state.

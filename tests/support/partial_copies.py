@@ -1,0 +1,80 @@
+"""A cluster in simulated time, and the calls of processes that copy only some of its keys."""
+
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.reads import QueryRead
+from replidict.messages.queries import NOTHING_BUT_ORDER
+from replidict.options import Options
+from replidict.testing.simulator.machine import World
+from tests.simulator.connected import Listeners, connected, wait
+from tests.simulator.scenarios import until, wait_for_leader
+
+AT_ONCE = 0.09
+"""Enough simulated seconds for a few messages, but not for a heartbeat."""
+
+
+def submit(copy, operation) -> Write:
+    write = Write(operation, 100, lambda: None)
+    copy.proposals.submit(write)
+    return write
+
+
+def ask(process, query=NOTHING_BUT_ORDER, *, linearizable=False) -> QueryRead:
+    read = QueryRead(lambda: None, query, linearizable)
+    process.copy.reads.submit(read)
+    return read
+
+
+class Served:
+    """A running cluster. Processes connect to its first leader, `node`."""
+
+    def __init__(self, cluster) -> None:
+        self.cluster = cluster
+        self.listeners = Listeners(cluster)
+        cluster.start()
+        self.leader = wait_for_leader(cluster)
+        self.node = self.leader.node
+        self.until = partial(until, cluster)
+        self.wait = partial(wait, cluster)
+
+    def connect(self, *prefixes, **how):
+        return connected(self.listeners, self.leader.address, copy=prefixes, **how)
+
+    def result(self, call, seconds=10.0):
+        self.until(lambda: call.answered, "the call is answered", seconds)
+        if call.error is not None:
+            raise call.error
+        return call.result
+
+    def write(self, *operations):
+        """Have the node apply these operations, and return their results."""
+        writes = [submit(self.node, operation) for operation in operations]
+        return [*map(self.result, writes)]
+
+    def catch_up(self, process) -> None:
+        self.result(ask(process, linearizable=True))
+
+    @contextmanager
+    def without(self, process):
+        """Disconnect a process during a block. Afterwards, wait until it has caught up."""
+        process.paused = True
+        process.link.connection.close()
+        yield
+        process.resume()
+        self.catch_up(process)
+
+
+@contextmanager
+def serving(nodes=1, **options):
+    """The cluster has no checker, because that needs a unique text as the value of each write."""
+    addresses = [f"n{number}:7000" for number in range(nodes)]
+    with TemporaryDirectory() as directory:
+        cluster = World(1, addresses, Options(**options), Path(directory), shows_messages=False)
+        try:
+            yield Served(cluster)
+        finally:
+            cluster.destroy()
