@@ -11,7 +11,7 @@ services:
     hostname: ${NAME:?the name by which the other machines reach this one}
     command: >-
       serve --addr ${NAME}:9001 --listen 0.0.0.0:9001 --data /data/node
-      --discover db-a:9001 --discover db-b:9001 --discover db-c:9001
+      --discover db-a:9001 --discover db-b:9001 --discover db-c:9001 --voter-count 3
       --http 0.0.0.0:8001 --http-token-file /secrets/token
     environment:
       REPLIDICT_CA: /secrets/ca.pem

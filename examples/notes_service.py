@@ -4,7 +4,7 @@ All of its state is in one dict. So a host can continue what was begun on anothe
 
 Start it on each host, with the arguments of the dict there:
 
-    export SERVICE='{"path": "data", "address": "10.0.0.1:7400", "peers": ["10.0.0.2:7400", "10.0.0.3:7400"]}'
+    export SERVICE='{"path": "data", "address": "a:9001", "discover": "a:9001,b:9001,c:9001", "voter_count": 3}'
     uvicorn examples.notes_service:app
 
 Add the credentials of the network, because the hosts are different machines. With `"share": true`, a host can have

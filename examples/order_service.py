@@ -6,8 +6,8 @@ without a job, or a job without an order. A payment that fails three times is ke
     export SERVICE='{"path": "data", "share": true}'
     uvicorn examples.order_service:app --workers 2
 
-Then try it at http://localhost:8000/docs. `SERVICE` has the arguments of the dict; add `address`, `peers` and `secret`
-to run the service on several hosts. There is no authentication, so don't expose it as it is.
+Then try it at http://localhost:8000/docs. `SERVICE` has the arguments of the dict; add `address`, `discover`,
+`voter_count` and `secret` to run it on several hosts. There is no authentication, so don't expose it as it is.
 """
 
 import json

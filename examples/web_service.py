@@ -3,7 +3,7 @@ a job that runs in one worker at a time.
 
 Start it on each host, with the arguments of the dict there. They are the same for all workers of a host:
 
-    export SERVICE='{"path": "data", "address": "10.0.0.1:7400", "peers": ["10.0.0.2:7400", "10.0.0.3:7400"]}'
+    export SERVICE='{"path": "data", "address": "a:9001", "discover": "a:9001,b:9001,c:9001", "voter_count": 3}'
     uvicorn --workers 4 examples.web_service:app
 
 Add the credentials of the network, because the hosts are different machines.

@@ -109,7 +109,7 @@ class ReplidictCache(BaseCache):
             "default": {
                 "BACKEND": "replidict.contrib.django.ReplidictCache",
                 "LOCATION": "/var/lib/site/cache",
-                "OPTIONS": {"address": "10.0.0.1:7400", "peers": ["10.0.0.2:7400", "10.0.0.3:7400"], "secret": SECRET},
+                "OPTIONS": {"address": "a:9001", "discover": "a:9001,b:9001,c:9001", "voter_count": 3, "secret": SECRET},
             }
         }
     """

@@ -98,7 +98,7 @@ class ReplidictStorage(
 
     Args:
         uri: `replidict:///DIRECTORY`. Its query may contain some of the arguments below:
-            `?address=10.0.0.1:7400&peers=...`. Or `replidict://?connect=10.0.0.1:7400,10.0.0.2:7400`.
+            `?address=10.0.0.1:9001&discover=...`. Or `replidict://?connect=10.0.0.1:9001,10.0.0.2:9001`.
         wrap_exceptions: Whether to raise the dict's errors as `limits.errors.StorageError`.
         d: An open dict to use instead of a directory. The storage never closes it.
         prefix: The prefix of this storage's keys. `reset` removes all of them.

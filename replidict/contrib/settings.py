@@ -1,7 +1,7 @@
 """Reads the settings of an adapter: the URL that all adapters accept, and the files with a token or a secret.
 
-    replidict:///var/lib/shop?address=10.0.0.1:7400&peers=10.0.0.2:7400,10.0.0.3:7400&secret_file=/run/secrets/shop
-    replidict://?connect=db-a:7400,db-b:7400&token_file=/run/secrets/token
+    replidict:///var/lib/shop?address=a:9001&discover=a:9001,b:9001,c:9001&voter_count=3&secret_file=/run/secrets/shop
+    replidict://?connect=db-a:9001,db-b:9001&token_file=/run/secrets/token
 
 A URL may contain a secret, so no error repeats it.
 """

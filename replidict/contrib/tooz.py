@@ -96,8 +96,8 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     """The coordinator. The path of its URL is the node's directory, and the query string contains arguments for
     `ReplicatedDict`.
 
-    For example: `replidict:///var/lib/service/coordination?address=10.0.0.1:7400&peers=10.0.0.2:7400,10.0.0.3:7400`.
-    To connect without being a member, leave out the path: `replidict://?connect=10.0.0.1:7400,10.0.0.2:7400`.
+    For example: `replidict:///var/lib/service/coordination?address=a:9001&discover=a:9001,b:9001,c:9001&voter_count=3`.
+    To connect without being a member, leave out the path: `replidict://?connect=10.0.0.1:9001,10.0.0.2:9001`.
     Pass arguments that are not strings, such as `tls`, to `get_coordinator`. As in other drivers, `timeout` is the
     number of seconds after which the memberships and locks of a dead process expire. By default, the process copies
     only the groups and their members.
