@@ -192,7 +192,7 @@ class HistoryLost(ReplidictError, LookupError):
 class EncodingError(ReplidictError, TypeError):
     """A key or value can't be stored exactly, because of its type, size or nesting depth. Nothing was changed.
 
-    Convert it to one of the types that `replidict.fsm.values.codec` lists, or split it.
+    Convert it to one of the types that `ReplicatedDict.set` lists, or split it.
     """
 
 

@@ -81,7 +81,7 @@ class Options:
             be at least 3 heartbeats. The actual wait is a random time between one and two times this value (Raft 5.2).
             If the follower sees that the leader's process has ended, it starts an election at once, unless
             `lease_reads` is set. A leader steps down if it has not heard from a majority for `election_timeout` seconds
-            (thesis 6.2).
+            (thesis 6.2). A peer is disconnected after four times as much silence, and at least 2 seconds.
         durability: When a write is acknowledged. With `"fsync"`, this happens once a majority has synced the write to
             disk. With `"process"`, it happens once a majority has passed the write to the operating system. Such a
             write survives if processes crash, but can be lost if machines crash: after a power failure, a node may
@@ -90,16 +90,15 @@ class Options:
             6.4.1). This is safe as long as no node's clock runs more than a tenth faster than another's. The clocks
             need not show the same time. A leader whose virtual machine was paused can serve a stale read.
         max_key_bytes: The maximum size of an encoded key, in bytes. Must be at most 1 MiB.
-        max_value_bytes: The maximum size of an encoded value, in bytes. Must be at most 512 MiB. While a node sends a
-            large value or writes it to disk, it sends no heartbeats. So if you raise this limit, raise
-            `election_timeout`, too.
-        max_command_bytes: `update()` is atomic up to this many encoded bytes. A larger update is split into several
-            commands, in order.
+        max_value_bytes: The maximum size of an encoded value, in bytes. Must be at most 512 MiB. Writing a large value
+            to disk delays heartbeats, so if you raise this limit, raise `election_timeout`, too.
+        max_command_bytes: The maximum size of a transaction or an atomic `update()`, in encoded bytes. A larger update
+            is split into several commands, in order.
         max_dict_bytes: How large the dict may get, in bytes, as `Status.dict_bytes` counts them. A write that would
             take it past this limit raises `DictFull`. With None, the limit follows from the memory that this node may
             use. If the members have different limits, the smallest one applies to all.
-        log_retain: How many applied log entries are kept for followers that lag behind. A follower that needs older
-            ones gets a snapshot.
+        log_retain: How many applied log entries are kept for followers that lag behind, up to 64 MiB. A follower that
+            needs older ones gets a snapshot.
         snapshot_retain: How many automatic snapshots are kept in the node's directory. The history that `Archive` reads
             reaches back to the oldest. 0 disables both.
         scrub_bytes_per_second: The rate of the background check that scans a node's files for damage before the data is
@@ -116,9 +115,9 @@ class Options:
             turns all this off. The minimum is a microsecond.
         replace_after: How long a voter may be silent, behind or unstable before the leader gives its vote to a standby,
             in seconds. Also how long a standby must be healthy before it gets a vote for its `zone` or
-            `leader_priority`. It applies only to clusters that use `discover`.
-        forget_after: How long a member without a vote may be silent before the leader removes it, in seconds. It
-            applies only to members that were started with `discover`. A member that comes back later is added again.
+            `leader_priority`. It applies only to clusters that use `discover`. Values below 3 count as 3.
+        forget_after: How long a member with `discover` and no vote may be silent before the leader removes it, in
+            seconds. A member that comes back later is added again. Values below 3 count as 3.
         require_encryption: Whether to raise `SecurityError` instead of using the network without `secret`, `tls` or
             `token`.
         archive_interval: With `archive`, how often changes are uploaded, in seconds. If all machines are lost, at most
