@@ -109,7 +109,7 @@ class ReplidictCache(BaseCache):
             "default": {
                 "BACKEND": "replidict.contrib.django.ReplidictCache",
                 "LOCATION": "/var/lib/site/cache",
-                "OPTIONS": {"address": "a:9001", "discover": "a:9001,b:9001,c:9001", "voter_count": 3, "secret": SECRET},
+                "OPTIONS": {"address": "db-a:9001", "discover": PEERS, "voter_count": len(PEERS), "secret": SECRET},
             }
         }
     """
