@@ -876,6 +876,19 @@ def test_a_stranger_that_may_be_of_another_cluster_changes_no_members(a: Rig) ->
     assert not is_believed(with_other_founder(a, lineage(b"ours")))
 
 
+def test_the_announcement_to_members_has_the_roster(a: Rig) -> None:
+    """Members need it to notice another history. Strangers get the list of members without it."""
+    a.receive(B, members_are(roster=IDS))
+    assert a.engine._announcement().roster[B] == IDS[B]
+    assert not a.engine.members_are().roster
+
+
+def test_a_member_keeps_its_name_at_another_address(a: Rig) -> None:
+    """The engine recognizes a member by its id."""
+    a.receive(B, msgspec.structs.replace(members_are(5), node_ids=IDS))
+    assert a.engine.name_of(IDS[B], "elsewhere:1") == B
+
+
 def test_a_peer_with_another_history_changes_no_members(a: Rig) -> None:
     """A member whose roster contradicts this node's is refused and reported, and its list of members is ignored."""
     theirs = with_other_founder(a, lineage(b""))

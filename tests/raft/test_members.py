@@ -8,7 +8,7 @@ import pytest
 
 from replidict.fsm import commands as cmd
 from replidict.fsm.autopilot_state import AutopilotState, Forgotten
-from replidict.messages.member_names import MOVING_LEVEL
+from replidict.messages.member_names import MOVING_LEVEL, with_id
 from replidict.messages.peer_messages import (
     AddMember,
     AppendEntries,
@@ -420,6 +420,22 @@ def test_a_member_that_has_moved_keeps_its_name(change: AddMember, answers: list
         assert a.state.members.learners == learners
 
 
+def test_a_name_with_an_id_can_be_added_and_reached() -> None:
+    """A member gets such a name if another one has had its address."""
+    name = with_id("d:1", "id-d")
+    with a_leader() as a:
+        assert ask(a, AddMember(name, True)) == []
+        assert a.state.members.learners == {name}
+        assert a.state.address_of(name) == "d:1"
+
+
+def test_a_new_configuration_changes_no_remembered_id() -> None:
+    """The entry may still be truncated, and the next node at that address would then be refused."""
+    with a_leader() as a:
+        ask(a, AddMember("d:1", True, "id-d"))
+        assert "d:1" not in a.state.store.member.pins.node_ids
+
+
 def test_any_node_can_join_at_an_address_that_is_not_a_members() -> None:
     """It doesn't matter that the leader has once seen another node there."""
     with a_leader() as a:
@@ -698,6 +714,14 @@ def test_a_name_belongs_to_the_node_that_had_it_last() -> None:
     last = replace(members(5, "ab", "c"), node_ids={"c:1": "id-x"})
     configurations.note([Entry(5, 1, cmd.encode(last.configuration()))])
     assert [configurations.name_of(node_id) for node_id in ("id-c", "id-x", "id-y")] == [None, "c:1", None]
+
+
+def test_a_node_that_is_added_again_has_its_latest_name() -> None:
+    """Its old name, which had a vote, is still in the applied configuration."""
+    first = replace(members(3, "abc"), node_ids={"c:1": "id-c"})
+    last = replace(members(5, "ab", "d"), node_ids={"d:1": "id-c"})
+    configurations = Configurations(first, [entry(4, "ab"), Entry(5, 1, cmd.encode(last.configuration()))])
+    assert configurations.name_of("id-c") == configurations.own_name("id-c") == "d:1"
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from replidict.messages.client_messages import SupersedeRequest
 from replidict.messages.peer_messages import AppendReply, ConfirmLeader, Entry, RequestVote, TimeoutNow, VoteReply
 from replidict.raft.elections import Elections, KeepAlive, Superseded
 from replidict.raft.state import Role
+from replidict.storage.directory import SUPERSEDED
 from tests.support.raft_parts import FIGURE_7, OPTIONS, TIMEOUT, Parts, a_leader, a_node, address
 
 
@@ -401,12 +402,13 @@ def run_timeline(a: Parts, directory: Path, timeline: str, **other: Any) -> str:
         ("t" * 9 + "l" + "t" * 10, ""),  # hearing from a leader restarts the wait
     ],
 )
-def test_who_has_no_leader_for_long_is_left_behind(tmp_path: Path, timeline: str, refusal: str) -> None:
+def test_who_has_no_leader_for_long_is_left_behind_for_good(tmp_path: Path, timeline: str, refusal: str) -> None:
     """If a node keeps being told that its cluster was recovered elsewhere, it stops after ten election timeouts without
     a leader. A node that has a leader goes on, and answers that it has one."""
     with a_node() as a:
         reply = run_timeline(a, tmp_path, timeline)
         assert refusal in reply and bool(refusal) == bool(reply)
+        assert (tmp_path / SUPERSEDED).exists() == ("left behind" in refusal)
 
 
 def test_a_leader_that_was_paused_has_a_leader(tmp_path: Path) -> None:
@@ -445,6 +447,7 @@ def test_a_candidate_that_is_told_counts_no_more(tmp_path: Path, pre: bool) -> N
         ({"address": "x:1"}, False),
         ({"address": "x:1", "index": 1}, True),
         ({"cluster_id": "another", "index": 1}, False),
+        ({"address": "B:1"}, True),
     ],
 )
 def test_who_is_believed(tmp_path: Path, other: dict[str, Any], believed: bool) -> None:

@@ -16,7 +16,7 @@ from replidict.fsm.values.codec import encode_key
 from replidict.storage import disk_space, log
 from replidict.storage.disk_space import COMMIT_BYTES, HEADROOM, DiskSpace
 from replidict.storage.state import state_table
-from replidict.storage.state.state_table import ROW_PAGES
+from replidict.storage.state.state_table import ROW_PAGES, Edits
 from tests.support.storage import Failing, Rig, copy_node_files, open_rig, put, raise_feature_level
 
 MIB = 1024 * 1024
@@ -283,6 +283,18 @@ def test_a_restart_finishes_the_overwrites_that_a_crash_interrupted(
         restarted.put("k0", 3)
     with open_rig(crashed) as restarted:
         assert restarted.content() == node.content() | {"k0": 3}
+
+
+def test_a_full_disk_gets_its_overwrites_in_batches(node: Rig, disk: SimpleNamespace) -> None:
+    """One transaction for all of them might not fit, which would stop the node."""
+    keys = [encode_key(f"k{number}") for number in range(state_table.BATCH_ROWS + 1)]
+    node.perform(cmd.Update([(key, b"\x01") for key in keys]))
+    node.store.write_changes()
+    disk.free = MIB
+    node.perform(cmd.Update([(key, b"\x02") for key in keys]))
+    with mock.patch.object(Edits, "write", autospec=True, side_effect=Edits.write) as write:
+        node.store.write_changes()
+    assert max(len(call.args[0]) for call in write.call_args_list) == state_table.BATCH_ROWS
 
 
 # -- opening and closing --------------------------------------------------------------------------------------------

@@ -59,7 +59,7 @@ def changes(node: ast.AST) -> Iterator[Change]:
                 others = [each for each in operands if each is not operand]
                 rest = others[0] if len(others) == 1 else ast.BoolOp(operator, others)
                 # An operand matters if it ends the evaluation. A default, as in `x or 0.0`, always does.
-                is_default = isinstance(operand, ast.Constant)
+                is_default = isinstance(operand, ast.Constant | ast.List | ast.Tuple | ast.Dict)
                 when = (False, True) if is_default else (isinstance(operator, ast.Or),)
                 yield Change(f"without {quoted(operand)}", rest, operand, when)
         case ast.comprehension(target, iterable, filters, is_async):
@@ -80,7 +80,7 @@ def changes(node: ast.AST) -> Iterator[Change]:
         case ast.Call(function, arguments) if not NO_WRAPPER.fullmatch(ast.unparse(function)):
             for argument in arguments:
                 if not isinstance(argument, ast.Constant | ast.JoinedStr | ast.Starred | ast.GeneratorExp | ast.Lambda):
-                    yield Change(f"{quoted(function)} is {quoted(argument)}", argument, node)
+                    yield Change(f"{quoted(function)} is {quoted(argument)}", argument, argument)
         case ast.Assign([ast.Name() | ast.Tuple()]) | ast.AugAssign(ast.Name()):
             pass  # without a local variable, most functions only crash
         case ast.Assign() | ast.AugAssign() | ast.Delete() | ast.Expr(ast.Call()):
@@ -162,10 +162,11 @@ class Source:
                     return ast.copy_location(mutant.change.replacement, node)
                 return self.generic_visit(node)
 
-        # Compiling the other functions would take longer than most tests.
         for function, tree in self._functions():
             if function != mutant.function:
-                tree.body = [ast.Pass()]
+                tree.body = [ast.Pass()]  # compiling it would take longer than most tests
+            elif "super()" in ast.unparse(tree):
+                tree.body.insert(0, ast.Expr(ast.Name("super", ast.Load())))  # the new code needs the same closure
         self._loaded = [each for each in self._loaded if each.__code__.co_qualname == mutant.function]
         self._load(Replace().visit(self._tree))
 
