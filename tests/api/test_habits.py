@@ -30,6 +30,7 @@ from tests.support.clusters import QUICK
     ],
 )
 @pytest.mark.parametrize("where", ["dict", "aio", "transaction"])
+@pytest.mark.slow
 def test_a_prefix_without_its_separator(d, prefixes, warned, where):
     """`sub` warns, at the caller's line, if a prefix has no separator at its end and seems to include the keys of
     another ID or sub-dict. Other prefixes get no warning."""

@@ -238,6 +238,7 @@ def test_a_follower_notices_that_its_stream_was_destroyed(d):
         lambda d: d.queue("q/").retry("1"),
     ],
 )
+@pytest.mark.slow
 def test_wrong_arguments_are_named(d, wrong):
     """An invalid argument of a queue raises a `ValueError` that says what the argument must be."""
     with pytest.raises(ValueError, match="must be"):

@@ -329,6 +329,7 @@ def test_what_is_in_use_keeps_its_dict_open(open_dict: Opener, name: str) -> Non
     open_dict().close()
 
 
+@pytest.mark.slow
 def test_what_has_ended_keeps_no_dict_open(open_dict: Opener) -> None:
     """A closed watch or listener, a revoked lease, a stopped candidate and a released lock keep no dict open."""
     d = open_dict()

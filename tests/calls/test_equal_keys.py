@@ -113,6 +113,7 @@ def test_as_dict_does(d: ReplicatedDict[Any, Any], stored: Any, asked: Any) -> N
 
 
 @pytest.mark.parametrize(("stored", "asked"), EQUAL, ids=named)
+@pytest.mark.slow
 def test_what_dict_has_not(d: ReplicatedDict[Any, Any], stored: Any, asked: Any) -> None:
     """The methods that `dict` lacks, such as `replace`, `expire` and `watch`, also find a key by an equal one of
     another type. The stored key keeps its type."""

@@ -333,6 +333,7 @@ class Twin(User):
 @pytest.mark.parametrize(
     "kind", [Plain, list[Plain], Box[Plain], User | Twin, "User", 5, ANN, [User], Box[Callable[[], int]], len], ids=repr
 )
+@pytest.mark.slow
 def test_an_unsupported_type_is_refused_when_the_view_is_made(d, kind):
     with d.transaction() as t:
         for make in (d.sub, d.queue, d.stream, d.aio.sub, d.aio.queue, d.aio.stream, t.sub):

@@ -32,6 +32,13 @@ IN_THE_QUICK_TIER = (
     expiry_scenarios,
     watch_scenarios,
 )
+TOO_LONG_FOR_IT = (
+    connected_scenarios.large_values_cost_no_lock,
+    connected_scenarios.a_node_is_cut_off_behind_a_large_value,
+    connected_scenarios.a_process_leaves_a_node_that_falls_behind,
+    expiry_scenarios.many_keys_expire_together,
+    expiry_scenarios.a_follower_catches_up_with_a_mass_expiry,
+)
 
 
 def stories(*, of_any_client: bool):
@@ -40,7 +47,8 @@ def stories(*, of_any_client: bool):
     for mutant in ONE_PER_STORY:
         module = getmodule(mutant.scenario)
         if (module in OF_ANY_CLIENT) == of_any_client:
-            marks = () if module in IN_THE_QUICK_TIER else pytest.mark.slow
+            is_quick = module in IN_THE_QUICK_TIER and mutant.scenario not in TOO_LONG_FOR_IT
+            marks = () if is_quick else pytest.mark.slow
             cases.append(pytest.param(mutant, id=mutant.name, marks=marks))
     return cases
 

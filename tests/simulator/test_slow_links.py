@@ -248,6 +248,7 @@ def test_the_remembered_addresses_are_kept_up_to_date(cluster, monkeypatch):
 
 @pytest.mark.parametrize("hangs", [False, True])
 @pytest.mark.usefixtures("any_copy")
+@pytest.mark.slow
 def test_another_cluster_at_a_remembered_address_stops_no_program(cluster, monkeypatch, hangs):
     """While DNS is down, a program doesn't stop if it finds another cluster at a remembered IP address, which may have
     been reused. It continues once it reaches its own cluster again.

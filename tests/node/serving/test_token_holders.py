@@ -343,6 +343,7 @@ TOO_MUCH = {
 
 
 @pytest.mark.parametrize("what", TOO_MUCH)
+@pytest.mark.slow
 def test_a_message_that_would_hold_up_the_node_ends_the_connection(node, token, what):
     """The node disconnects a token's client that sends a message with too many elements. Tiny elements take far more
     time and memory than their size suggests."""
