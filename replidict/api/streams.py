@@ -19,7 +19,7 @@ from replidict.calls.queues import destroy, ensure_stream_or_queue
 from replidict.errors import HistoryLost, brief
 from replidict.fsm import commands as cmd
 from replidict.fsm.outcomes import Item
-from replidict.fsm.queues import DIGITS, Series, key_of, number_in
+from replidict.fsm.queues import DIGITS, LOST_AT_MOST, Series, key_of, number_in
 from replidict.fsm.values.codec import decode_key
 from replidict.local_copy.calls import Prepared
 from replidict.local_copy.reads import QueryRead
@@ -202,7 +202,8 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         """Warn if `keep` may have dropped these entries. `Series.revive` records those like numbers that were never
         used, so an error would also stop followers that have missed nothing."""
         old_gaps = () if self._backlog is None else self._backlog.gaps
-        if any(start <= last and first <= end and (start, end) not in old_gaps for start, end in series.gaps):
+        gaps = ((start, end) for start, end in series.gaps if end - start + 1 != LOST_AT_MOST)  # not those of restores
+        if any(start <= last and first <= end and (start, end) not in old_gaps for start, end in gaps):
             text = (
                 f"a follower skips the numbers {first} to {last}. If a revert or an import has brought older entries "
                 "back, it may have missed entries that keep= has dropped"

@@ -480,6 +480,19 @@ def test_entries_that_come_back_dont_hide_what_keep_has_dropped(d: Dict, caplog:
     assert "skips the numbers 3 to 4" in caplog.text
 
 
+def test_a_follower_is_not_warned_of_the_numbers_that_a_restore_skips(tmp_path: Path, caplog) -> None:
+    """`keep` has dropped none of them."""
+    with ReplicatedDict(tmp_path / "old") as old:
+        old.stream("s/").append("read")
+        old.stream("s/").append("unread")
+        old.backup(tmp_path / "backup")
+    ReplicatedDict.restore(tmp_path / "backup", tmp_path / "new")
+    with ReplicatedDict(tmp_path / "new") as new, new.stream("s/").follow(after=1) as entries:
+        new.stream("s/").append("new")
+        assert [next(entries).value for _ in range(2)] == ["unread", "new"]
+    assert "a follower skips" not in caplog.text
+
+
 def test_a_new_follower_reads_imported_entries_with_many_gaps(d: Dict) -> None:
     """A stream doesn't record so many gaps, and `keep` spares those entries. What it drops after them is reported."""
     numbers = list(range(1, 220, 2))
