@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 PREFIX = "rdt_"
 _KEY_BYTES = 32
-_FORM = re.compile(PREFIX + "([0-9a-f]{16})_([0-9a-f]{64})")
+TOKEN_FORM = re.compile(PREFIX + "([0-9a-f]{16})_([0-9a-f]{64})")
 
 
 def new_token() -> str:
@@ -48,12 +48,12 @@ class Token:
 
 def is_token(text: str) -> bool:
     """Whether a text has the form of a token."""
-    return _FORM.fullmatch(text.strip()) is not None
+    return TOKEN_FORM.fullmatch(text.strip()) is not None
 
 
 def parse_token(text: object) -> Token:
     """Read a token, ignoring whitespace around it. Raises a `ValueError` that doesn't show the text."""
-    match = _FORM.fullmatch(text.strip()) if isinstance(text, str) else None
+    match = TOKEN_FORM.fullmatch(text.strip()) if isinstance(text, str) else None
     if match is None:
         raise ValueError(
             f"this is not an access token: give the whole str that create_token returned, which begins with {PREFIX}"

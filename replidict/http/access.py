@@ -44,7 +44,7 @@ from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.threads import clock
 from replidict.security import is_loopback
 from replidict.status import LockInfo, Shown, without_digest
-from replidict.token_keys import PREFIX, parse_token
+from replidict.token_keys import PREFIX, TOKEN_FORM, parse_token
 
 PROBES = {"/healthz", "/readyz"}
 
@@ -253,17 +253,23 @@ def _check_local(scope: Scope, headers: Headers) -> None:
 def _hide_tokens(problem: Problem, headers: Headers) -> None:
     """Keep an error from repeating an access token, or the request's own token, as part of a key or a name.
 
-    Messages shorten long keys, so either end of a token counts. The server's token is not searched for unless the
-    request has sent it: a client could guess it from what is hidden.
+    Messages shorten long keys, so either end of a token counts there. Programs rely on `keys`, so it loses no key that
+    may match by chance. The server's token is not searched for unless the request has sent it: a client could guess it
+    from what is hidden.
     """
     sent = headers.get("Authorization", "").partition(" ")[2].strip()
     ends = (sent[:16], sent[-16:]) if len(sent) >= TOKEN_MIN_BYTES else ()
 
-    def has_token(text: str) -> bool:
+    def may_have_token(text: str) -> bool:
         return any(end in text for end in ends) or _ACCESS_TOKEN.search(text) is not None
 
-    if has_token(problem.body["detail"]):
-        problem.body["detail"] = "the details would repeat a token: send tokens only in the Authorization header"
+    def has_token(key: str) -> bool:
+        has_sent = sent in key if len(sent) >= 16 else key in ends  # a short token may be an ordinary word
+        return has_sent or TOKEN_FORM.search(key) is not None
+
+    detail = problem.body["detail"]
+    parts = [detail] if " " in sent else detail.split(" ")
+    problem.body["detail"] = " ".join("[hidden: may be a token]" if may_have_token(part) else part for part in parts)
     if "keys" in problem.body:
         problem.body["keys"] = [key for key in problem.body["keys"] if not has_token(key)]
 

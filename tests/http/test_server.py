@@ -297,7 +297,7 @@ def test_no_error_repeats_a_credential(port: int) -> None:
         assert status in (400, 421) and b"s3cret" not in body, sent
 
 
-@pytest.mark.parametrize("token", ["sesameOK", "0123456789abcdef" * 6])
+@pytest.mark.parametrize("token", ["sesameOK", "open sesame, and be quick", "0123456789abcdef" * 6])
 def test_no_error_repeats_a_token_in_a_key_or_name(d: Dict, token: str) -> None:
     """Errors hide the request's own token and any access token, even if they would show only a part of it."""
     with client_of(d, token=token) as client:
@@ -317,6 +317,23 @@ def test_no_error_repeats_a_token_in_a_key_or_name(d: Dict, token: str) -> None:
                 assert response.is_client_error and secret[:8] not in response.text
         assert "'plain'" in client.get("/kv/plain").text
         assert "'prefx'" in client.get("/kv?prefx=").text
+
+
+@pytest.mark.parametrize(
+    ("token", "key"),
+    [
+        ("password", "users/1/password"),
+        ("billing-service-8f3a9c0d1e2f4a5b", "billing-service-config"),
+        ("sesameOK", "rdt_0123456789abcdef_owner"),
+    ],
+)
+def test_a_key_that_resembles_a_token_keeps_its_conflict(d: Dict, token: str, key: str) -> None:
+    """Programs still learn which key to read again, and people what has happened."""
+    with client_of(d, token=token) as client:
+        client.headers["Authorization"] = f"Bearer {token}"
+        conflict = client.post("/transaction", json={"operations": [], "compare": [{"key": key, "revision": 99}]})
+    assert conflict.json()["keys"] == [key]
+    assert "nothing was written" in conflict.json()["detail"]
 
 
 def test_a_silent_client_above_the_limit_is_refused(hurried: None, monkeypatch: pytest.MonkeyPatch, port: int) -> None:
