@@ -208,6 +208,8 @@ def _all_arguments_of_constructor(directory: str, given: dict[str, Any]) -> dict
     arguments = bound.arguments
     if isinstance(arguments["peers"], list):  # as from a URL; it must be equal to a tuple of the same peers
         arguments["peers"] = tuple(arguments["peers"])
+    if isinstance(arguments["discover"], str | list):  # a URL gives one string with commas
+        arguments["discover"] = tuple(listed(arguments["discover"]))
     return arguments
 
 

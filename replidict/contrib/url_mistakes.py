@@ -83,7 +83,8 @@ def _mistake_in_setting(name: str, values: list[str], url: str) -> str | None:
     if not value and not may_be_empty:
         return f"{name} has no value in replidict's URL, so it is ignored: give one, or remove it"
     if len(set(values)) > 1 and not adds_up(name, values):
-        advice = "separate the addresses with commas" if name in ("connect", "peers") else "remove the others"
+        takes_addresses = name in ("connect", "discover", "peers")
+        advice = "separate the addresses with commas" if takes_addresses else "remove the others"
         return f"{name}= is repeated in replidict's URL, and only the last one counts: {advice}"
     if name in _EXACT and "\ufffd" in value:  # the character that replaces an invalid escape
         return f"a % in {name}= is read as an escape in replidict's URL: for a % itself, write %25"

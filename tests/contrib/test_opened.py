@@ -84,6 +84,17 @@ def test_different_arguments(tmp_path: Path) -> None:
         ReplidictCache(path=tmp_path, options=QUICK, timeout=5, secret="not to be shown").get("k")
 
 
+def test_discover_in_a_url_equals_a_list(tmp_path: Path) -> None:
+    """Adapters share a directory whether they have the addresses of `discover` in a URL, a list or a tuple."""
+    address, other = free_addresses(2)
+    url = f"replidict://{tmp_path}?address={address}&voter_count=1&share=false"
+    assert ReplidictCache(f"{url}&discover={address}", options=QUICK).set("k", 1)
+    assert ReplidictCache(url, options=QUICK, discover=[address]).get("k") == 1
+    assert ReplidictCache(url, options=QUICK, discover=(address,)).get("k") == 1
+    with pytest.raises(ValueError, match="give the same discover everywhere"):
+        ReplidictCache(url, options=QUICK, discover=[address, other])
+
+
 def test_errors_show_no_key(tmp_path: Path) -> None:
     """A key may be a session id. Errors about its value contain it neither in the message nor in a cause that is shown.
     They suggest pickle only where it helps."""

@@ -131,6 +131,7 @@ def test_no_setting_is_dropped_in_silence(make, warning, tmp_path):
         ("?secret=a&HIDDEN", {"secret": "a"}, "an & in its secret"),
         ("?secret=HIDDEN&secret=b", {"secret": "b"}, "secret= is repeated"),
         ("?peers=a:1&peers=b:1", {"peers": ["b:1"]}, "separate the addresses with commas"),
+        ("?discover=a:1&discover=b:1", {"discover": "b:1"}, "separate the addresses with commas"),
         ("?timeout=1&timeout=", {}, "timeout= is repeated"),
         ("?token_file=", {}, "token_file has no value"),
         ("?insecure", {}, "insecure has no value"),
