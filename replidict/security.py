@@ -394,7 +394,7 @@ def split_address(address: str, *, to_listen: bool = False) -> tuple[str, int]:
     else:
         return host, int(digits)
     shown = re.sub(r"://.*[?@].*", "://...", address)  # a URL may have credentials
-    raise ReplidictError(f"bad address {shown!r}: {problem}, as in '10.0.0.1:7400' or '[::1]:7400'")
+    raise ReplidictError(f"bad address {shown!r}: {problem}, as in '10.0.0.1:9001' or '[::1]:9001'")
 
 
 def _is_port(text: str) -> bool:

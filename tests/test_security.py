@@ -264,7 +264,7 @@ def test_addresses(address: str, parts: tuple[str, int]) -> None:
 )  # fmt: skip
 def test_bad_addresses(address: str) -> None:
     """An address that peers can't connect to is refused, and the error shows a correct one."""
-    with pytest.raises(ReplidictError, match=r"10\.0\.0\.1:7400"):
+    with pytest.raises(ReplidictError, match=r"10\.0\.0\.1:9001"):
         split_address(address)
 
 

@@ -166,7 +166,9 @@ def network_of(
     if address is not None:
         return security_for(address, tls, secret, insecure, listen=listen, require_encryption=require_encryption)
     if tls is not None or secret is not None:
-        raise ValueError("tls= and secret= protect the network: give address= and peers= as well, or leave them out")
+        raise ValueError(
+            "tls= and secret= protect the network: leave them out, or give address=, discover= and voter_count= as well"
+        )
     return None
 
 
@@ -196,7 +198,7 @@ def founders_of(address: str | None, peers: Strings) -> list[str]:
     node, so that the same list can be used on all founders."""
     if isinstance(peers, str | bytes) or not isinstance(peers, Iterable):
         raise ValueError(
-            f"peers={brief(peers)}: must be a list of addresses, e.g. ['10.0.0.2:7400', '10.0.0.3:7400']. For a "
+            f"peers={brief(peers)}: must be a list of addresses, e.g. ['10.0.0.2:9001', '10.0.0.3:9001']. For a "
             "cluster of one node, leave peers= out, or give []"
         )
     peer_list = list(peers)
