@@ -1,6 +1,6 @@
 """PySyncObj's own `ReplDict` as a system under test, with its fastest settings.
 
-The comparison is unequal: it syncs nothing to disk, and loses acknowledged writes (docs/internals/design.md).
+The comparison is unequal: it syncs nothing to disk, and loses acknowledged writes (docs/internals/raft.md).
 It has no linearizable read. By default, a write takes 100 ms; `appendEntriesUseBatch=False` and a callback that only
 releases a lock make it fast.
 """

@@ -10,8 +10,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from examples.demo import free_addresses
 from replidict import ReplicatedDict
+from tests.support.clusters import free_addresses
 from tests.support.serving import ROOT
 
 NODE = """
