@@ -8,7 +8,8 @@ Rules:
 3. If one has changed, the transaction is outdated, and can't write any more. It can still read whatever has stayed
    the same since `revision`, so a transaction that only reads may yet succeed. Any other read raises `Changed`.
 4. Expired keys are hidden before they are removed, and come back if a new leader keeps them. Neither the revisions nor
-   the history show that, so keys that are hidden now, or were at `revision`, always count as written.
+   the history show that, so keys that are hidden now, or were at `revision`, always count as written. It goes
+   unnoticed only if keys are both hidden and shown again within a single read.
 """
 
 from __future__ import annotations
@@ -143,7 +144,10 @@ class ReadSet:
     def _find_new(self, key: Hashable) -> Item | None:
         """Look up a key that the transaction has not read before."""
         machine = self._machine
+        readable = machine.readable
         item = machine.find(key)
+        if item is None:
+            self._note_hidden(readable)
         if self._was_visible(key, item) or self._is_current():
             return item
         if self._outdated is None:
@@ -240,9 +244,11 @@ class ReadSet:
         if self._copies and self.copy_with(prefix) is not None:
             return self._page_of_copy(prefix, after, limit, reverse)
         is_range = bool(prefix) or limit is not None
-        if is_range and not self.whole:
-            return self._page_of_range(prefix, after, limit, reverse)
-        return self._page_of_whole(prefix, after, limit, reverse)
+        read_page = self._page_of_range if is_range and not self.whole else self._page_of_whole
+        self._note_hidden(self._machine.readable)
+        pairs = read_page(prefix, after, limit, reverse)
+        self._note_hidden(self._machine.readable)  # keys may have expired while the page was read
+        return pairs
 
     def _page_of_whole(self, prefix: str, after: str | None, limit: int | None, reverse: bool) -> list[tuple[str, Any]]:
         """Read a page, and make the transaction depend on the whole dict. Raises `Changed` if the page doesn't fit the
@@ -464,6 +470,12 @@ class ReadSet:
         self._removed.update(place_of(each) for each in changes if each.value is None)
         self._removed_until = max(self._removed_until, complete_until)
         return self._removed
+
+    def _note_hidden(self, readable: object) -> None:
+        """Make the keys that a `KeyMap.readable` hides count as written. A read may have missed them, and if they come
+        back, the dict looks as if nothing had happened."""
+        if readable is not self._readable and type(readable) is Hiding:
+            self._readable = Hiding({}, [*readable.hidden, *_hidden_in(self._readable)])
 
     def _hidden(self) -> Iterable[Hashable]:
         """Return the canonical keys that are hidden now, or were at `revision`. Expired keys are hidden without a new

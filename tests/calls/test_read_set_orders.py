@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from random import Random
 from types import SimpleNamespace
@@ -232,9 +233,9 @@ def test_only_a_change_to_what_was_read_is_a_conflict(rng):
 
 def test_expired_keys_vanish_and_come_back_together(rng):
     """Expired keys are hidden without a new revision, and come back if a new leader keeps them. Here that
-    happens once at some moment within the reads, or several times between them."""
+    happens at most once within each read, and between the reads."""
 
-    def transact(node, is_hidden_at_first, moment):
+    def transact(node, is_hidden_at_first):
         def hide_or_show():
             if node.machine.hidden:
                 perform(node.machine)
@@ -245,18 +246,19 @@ def test_expired_keys_vanish_and_come_back_together(rng):
         node.write(*(cmd.Expiring(put(key, 1), 1, None) for key in rng.sample(KEYS, 3)))
         if is_hidden_at_first:
             hide_or_show()
-        looks = count()
-        reads = node.begin(lambda: next(looks) == moment and hide_or_show())
+        countdown = count(rng.randrange(8), -1)
+        reads = node.begin(lambda: next(countdown) == 0 and hide_or_show())
         seen = []
         with suppress(Changed):
             for read in rng.choices(2 * GETS + RANGES + WHOLE, k=3):
+                countdown = count(rng.randrange(rng.choice([6, 40])), -1)
                 seen.append((read, read.through(reads)))
-                if moment is None and rng.random() < 0.7:
+                if rng.random() < 0.6:
                     hide_or_show()
         assert any(fits(seen, state) for state in node.states), seen
 
     for _ in range(150 * EFFORT):
-        transact(Node(), rng.choice([False, True]), moment=rng.choice([None, rng.randrange(20)]))
+        transact(Node(), rng.choice([False, True]))
 
 
 def at_each_moment(transact):
@@ -271,6 +273,43 @@ def at_each_moment(transact):
     moment = 0
     while has_reached(moment):
         moment += 1
+
+
+@pytest.mark.parametrize("expires_during_the_read", [False, True])
+@pytest.mark.parametrize("read", [Get("a/1"), Page("a/"), Page("")])
+def test_a_read_that_has_missed_an_expired_key_is_outdated_by_its_return(read, expires_during_the_read):
+    """Two keys expire during that read and come back later, or expire earlier and come back during it."""
+
+    def transact(once):
+        node = Node(["b/1"])
+        node.write(*(cmd.Expiring(put(key, 1), 1, None) for key in ("a/1", "a/2")))
+        hide = partial(node.machine.hide_expired, 1)
+        show = partial(perform, node.machine)
+        reads = node.begin(once(hide if expires_during_the_read else show))
+        if not expires_during_the_read:
+            reads.find("b/1")
+            hide()
+        with suppress(Changed):
+            has_missed_it = read.through(reads) != read.result_in(node.states[-1])
+            show()
+            assert (reads.find("a/2") is None) == has_missed_it
+
+    at_each_moment(transact)
+
+
+def test_keys_that_have_come_back_still_count_when_others_expire():
+    """A transaction that found one of two keys expired doesn't see the other one."""
+    node = Node()
+    node.write(*(cmd.Expiring(put(key, 1), 1, None) for key in ("a/1", "a/2")))
+    node.machine.hide_expired(1)
+    reads = node.begin()
+    assert reads.find("a/1") is None
+    perform(node.machine, *(cmd.Expire(encode_key(key), ttl) for key, ttl in [("a/1", 9), ("a/2", 9), ("b/1", 1)]))
+    node.history.follow()
+    node.machine.hide_expired(1)
+    assert reads.find("absent") is None
+    with pytest.raises(Changed):
+        reads.find("a/2")
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
