@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import tracemalloc
 
 import msgspec
 import pytest
@@ -110,6 +111,20 @@ def test_the_backoff_doubles_up_to_a_minute():
         log.tick(due - 1)
         assert jobs(log)[0][0] == "delayed"
         log.tick(due)
+
+
+def test_the_backoff_after_any_number_of_attempts_needs_little_memory():
+    """A token may import a job with so many attempts that computing `2**attempts` would stop every node."""
+    log = new_log()
+    log.perform(transaction(writes=[put(key_of(Q, 1), "x"), cmd.ImportJob(Q, 1, 0, 0, 10**8, False, None, None)]))
+    log.perform(take(1))
+    tracemalloc.start()
+    try:
+        assert log.perform(cmd.GiveBackJob(1, None)) is True
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 10**7
 
 
 @pytest.mark.parametrize(
