@@ -325,6 +325,16 @@ def test_no_new_user_of_a_lease_misses_its_loss(process):
     assert point > 5
 
 
+def test_a_holder_hears_of_its_loss_while_another_lock_is_requested(process):
+    """The new request is told first, perhaps before it knows which lease it has joined."""
+    for point in count():
+        held = process.answered(LOCK._replace(name=str(point)))
+        if not interrupt_at_line(point, process.ask, partial(process.leases.expire, held.lease, "lost")):
+            break
+        assert held.lost.is_set()
+    assert point > 10
+
+
 def test_a_forked_child_holds_nothing_and_releases_nothing(process):
     """The parent's callbacks don't run in the child, and the parent keeps its lock."""
     request = process.answered()

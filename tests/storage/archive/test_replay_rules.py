@@ -15,7 +15,7 @@ from replidict.messages.peer_messages import Entry
 from replidict.storage.archive import value_file
 from replidict.storage.archive.files import Files, Owner, SegmentFile, SnapshotFile, latest_time, local_time
 from replidict.storage.archive.places import Folder
-from replidict.storage.archive.replay import TRIES, _stamps_around, best_state, check_when, reading
+from replidict.storage.archive.replay import TRIES, _stamps_around, best_state, check_when, gap_after, reading
 from replidict.storage.archive.sources import BEGINNING, Contents, Loaded
 from replidict.storage.archive.stamps import Stamp, stamped
 from replidict.storage.offline import Finding
@@ -179,6 +179,13 @@ def test_no_replay_crosses_a_gap():
         assert (lost.value.oldest, lost.value.current) == (1, 7)
     assert archive.state(1).highest_revision == 5, "a restored dict must not use these revisions again"
     assert Archived(log, [(4, 11)]).revision() is None
+
+
+def test_a_gap_is_reported_up_to_the_next_segment_or_snapshot():
+    """Checking an archive relies on this. The end of the archive is no gap."""
+    archive = Archived(Log(*range(10, 100, 10)), [(1, 4), (7, 8)], {11: 91})
+    gaps = [gap.partition(" were never")[0] for end in (4, 8, 11) for gap in gap_after(archive, end)]
+    assert gaps == ["The log entries 5 to 6", "The log entries 9 to 11"]
 
 
 def test_the_log_of_another_cluster_is_refused():
