@@ -22,7 +22,7 @@ import pytest
 import replidict.raft.engine
 from replidict.errors import RemovedError, StorageError
 from replidict.fsm import commands as cmd
-from replidict.fsm.autopilot_state import AutopilotState
+from replidict.fsm.autopilot_state import AutopilotState, Forgotten
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.local_copy.proposals import Write
@@ -35,6 +35,7 @@ from replidict.raft.engine import Engine
 from replidict.storage import schema
 from replidict.storage.directory import DIVERGED, InitialState, write_initial_metadata
 from replidict.storage.store import Store
+from replidict.version import LEVEL
 from tests.simulator.member_scenarios import complete_change
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import put, until, wait_for_leader
@@ -887,6 +888,16 @@ def test_a_member_keeps_its_name_at_another_address(a: Rig) -> None:
     """The engine recognizes a member by its id."""
     a.receive(B, msgspec.structs.replace(members_are(5), node_ids=IDS))
     assert a.engine.name_of(IDS[B], "elsewhere:1") == B
+
+
+def test_a_leader_takes_back_a_forgotten_member_that_calls(start: Start) -> None:
+    """A member that was removed for its silence becomes a standby."""
+    autopilot = AutopilotState(3, forgotten=[Forgotten("f:1", "id f", False)])
+    a = start(schema.Members(0, [A, B, C], [], IDS, autopilot=autopilot))
+    a.lead()
+    a.machine.level = LEVEL
+    a.engine.on_non_member(msgspec.structs.replace(members_are(), node_id="id f", voter_count=3))
+    assert a.state.members.standbys == {"f:1"}
 
 
 def test_a_peer_with_another_history_changes_no_members(a: Rig) -> None:

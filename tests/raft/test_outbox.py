@@ -16,6 +16,7 @@ from replidict.messages.peer_messages import (
     SnapshotReply,
     VoteReply,
 )
+from replidict.raft.outbox import ReplicatedLog
 from tests.support.raft_parts import TIMEOUT, Parts, Recorder, a_leader, a_node, address
 
 DIGEST = DigestAt(2, b"digest")
@@ -173,3 +174,11 @@ def test_a_new_peer_has_an_election_timeout_to_answer() -> None:
         a.now += 0.9 * TIMEOUT
         a.elections.tick()
         assert a.state.is_leader
+
+
+def test_a_leader_appends_the_stamped_command() -> None:
+    """Without the stamps, the history could not find the state at a given time."""
+    with a_leader() as a:
+        log = ReplicatedLog(a.state, a.network, lambda command, term: command + b"stamp")
+        log.append(cmd.NO_OP)
+        assert a.state.log.appended[-1].command == cmd.NO_OP + b"stamp"

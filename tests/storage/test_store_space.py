@@ -107,6 +107,20 @@ def test_a_keeper_cannot_make_the_log_fill_the_disk(
 # -- room for values ------------------------------------------------------------------------------------------------
 
 
+def test_a_keeper_gives_way_to_a_value(node: Rig, disk: SimpleNamespace) -> None:
+    """The history deletes files of its own before a write is refused."""
+
+    def give_way(lacking: int) -> bool:
+        disk.room += max(lacking, 0)
+        return lacking > 0
+
+    keeper = Keeper(None)
+    keeper.give_way = give_way
+    node.store.add_keeper(keeper)
+    disk.room = 0
+    assert node.store.measure(MIB) >= MIB
+
+
 def test_there_is_room_for_what_fits_beside_the_pending_entries(node: Rig, disk: SimpleNamespace) -> None:
     """Asking for room that the disk has deletes no log entries, and counts the entries that are not written yet."""
     node.store.write_changes()

@@ -43,7 +43,7 @@ SCOPE = [
 ]  # fmt: skip
 
 ALL_TIERS = ["tests/raft", "tests/local_copy", "tests/storage", "tests/simulator"]
-"""The folders whose slow and exhaustive tests run, too. Of the other folders, only the quick tests run."""
+"""The folders whose slow and exhaustive tests run, too. Of their subfolders and all others, only quick tests run."""
 
 TESTS = [
     *ALL_TIERS, "tests/fsm", "tests/calls", "tests/client", "tests/node", "tests/api", "tests/aio", "tests/testing",
