@@ -160,6 +160,26 @@ def test_damage_before_the_last_transaction_is_seen(
         assert check_wal(file) == f"the header of {WAL} is damaged"
 
 
+def test_every_field_of_the_log_is_checked(tmp_path: Path) -> None:
+    """A flipped bit is detected in each field of the header, and in each field of a frame that other transactions
+    follow. A running node also checks the last frame, even if an earlier check has accepted it."""
+    with open_rig(tmp_path / "n") as node:
+        for number in range(3):
+            node.put("k", number)
+        wal = current_wal_bytes(node.wal())
+        for offset in (*range(0, 32 + 24, 4), 32 + FRAME - 1):
+            (tmp_path / WAL).write_bytes(wal)
+            flip_bit(tmp_path / WAL, offset, 0)
+            assert ("the header" if offset < 32 else "in frame 1,") in str(check_wal(tmp_path / FILE_NAME)), offset
+
+        running: Any = node.connection.wal
+        for offset in (12, 24, *range(len(wal) - FRAME, len(wal) - FRAME + 24, 4), len(wal) - 1):
+            assert running.is_intact_in_cache()
+            flip_bit(tmp_path / "n" / WAL, offset, 0)
+            assert not running.is_intact_in_cache(), offset
+            flip_bit(tmp_path / "n" / WAL, offset, 0)
+
+
 def test_a_log_that_started_over_is_whole(tmp_path: Path) -> None:
     """Frames that remain from before a checkpoint are not taken for damage (fileformat2, section 4)."""
     with open_rig(tmp_path / "n") as node:
@@ -272,6 +292,17 @@ def test_the_mark_is_a_lower_bound(tmp_path: Path, found: tuple[int, str | None,
     """A database passes if it has at least the term, the vote and the entries that the mark records (rule 1)."""
     with closing(marked(tmp_path / "mark", (3, None, 1, 9), (3, "a", 1, 10))) as mark:
         assert (mark.verify(*found) is None) is fine
+
+
+def test_a_lost_vote_is_noticed_without_a_lost_entry(tmp_path: Path) -> None:
+    """A commit that has only a vote reaches the mark too, so an older copy of the database can't vote again."""
+    with open_rig(tmp_path / "n") as node:
+        node.put("k", 1)
+        old = copy_node_files(tmp_path / "n", tmp_path / "old")
+        node.store.member.set_vote(1, "another")
+        node.store.commit()
+        (old / "mark").write_bytes(node.directory.mark.read_bytes())
+        assert "the vote that this node gave in term 1" in whole_or_error(old, node.everything())
 
 
 def test_a_torn_mark_says_what_was_noted_before(tmp_path: Path) -> None:
