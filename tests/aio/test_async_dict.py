@@ -436,7 +436,6 @@ async def test_locks(a: Async) -> None:
 
 
 @pytest.mark.further_cases_exhaustive
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @in_a_loop
 async def test_watching(tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -498,7 +497,6 @@ async def test_a_busy_watcher_lets_other_tasks_run(a: Async) -> None:
         assert turns > 1
 
 
-@pytest.mark.slow
 @in_a_loop
 async def test_transactions(a: Async) -> None:
     """A transaction that conflicts with another write runs again, or raises `TransactionConflict`. Its writes are

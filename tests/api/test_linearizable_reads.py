@@ -27,6 +27,7 @@ CALLS = {
     "snapshot of a sub-dict": lambda d: d.sub("a/").snapshot(**LINEARIZABLE),
     "quotas": lambda d: d.quotas(timeout=TIMEOUT),
     "transact that only reads": lambda d: d.transact(lambda tx: tx["a"], timeout=TIMEOUT),
+    "transact that fails": lambda d: d.transact(lambda tx: tx["a"] / 0, timeout=TIMEOUT),
     "tokens": lambda d: d.tokens(timeout=TIMEOUT),
 }
 

@@ -143,7 +143,6 @@ def test_all_ranges_are_summarized_in_one_pass_over_the_keys():
 
 
 @pytest.mark.further_cases_exhaustive
-@pytest.mark.slow
 @pytest.mark.parametrize("stale", [ReadSet.stale, lambda self: False], ids=["here", "in the log"])
 def test_a_page_depends_on_the_range_that_it_covers(d, stale, rng):
     """A transaction that has read a page with `scan` conflicts with a write if and only if the write would have changed
@@ -163,7 +162,6 @@ def test_a_page_depends_on_the_range_that_it_covers(d, stale, rng):
         assert (0 in d) == (d.scan(prefix, **page) == before), (prefix, page, key, before)
 
 
-@pytest.mark.slow
 def test_a_page_has_the_own_writes_and_commits_only_if_it_is_still_right(d, rng):
     """In a transaction, each page of `scan` includes the transaction's own writes. If another write comes in between,
     the transaction commits only if the page is still the same."""

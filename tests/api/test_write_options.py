@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import json
 
 import pytest
 
-from replidict import LeaseLost, LockLost
+from replidict import LeaseLost, LockLost, ReplicatedDict
+from tests.support.clusters import QUICK
 
 
 def transaction(d, revision, fence=None, **options):
@@ -38,9 +40,13 @@ WRITES = {
 KEEPING_TTL = ("set", "compare_and_set", "replace", "set_if")
 
 
-@pytest.mark.parametrize("is_async", [False, True])
-def test_each_write_obeys_its_ttl_lease_and_fence(d, is_async):
+@pytest.mark.parametrize(
+    ("is_async", "view"), [(False, {}), (True, {}), (False, {"type": int}), (True, {"type": int, "keep_unknown": True})]
+)
+def test_each_write_obeys_its_ttl_lease_and_fence(d, is_async, view):
     """Keys get the ttl or the lease. Nothing is stored with a lease or lock that has ended, whatever else is passed."""
+    if view:
+        d = d.sub("typed/", **view)
 
     def ttls_after(name, **options):
         """Make a write, and return the ttls of the keys that it has stored, in hours."""
@@ -66,3 +72,24 @@ def test_each_write_obeys_its_ttl_lease_and_fence(d, is_async):
                 with pytest.raises(LockLost if "fence" in options else LeaseLost):
                     ttls_after(name, **options)
                 assert dict(d) == {"k": 1}, name
+
+
+class JsonCodec:
+    def encode(self, value):
+        return json.dumps(value).encode()
+
+    def decode(self, data):
+        return json.loads(data)
+
+
+def test_a_write_that_the_caller_computes_obeys_its_fence(tmp_path):
+    """With a custom codec, the caller adds and compares. A lost lock is reported even if there is nothing to write."""
+    with ReplicatedDict(tmp_path / "d", codec=JsonCodec(), options=QUICK, timeout=60) as d:
+        d["k"] = 1
+        with d.lock("x") as released:
+            pass
+        with pytest.raises(LockLost):
+            d.transact(lambda t: t.increment("k"), fence=released)
+        with pytest.raises(LockLost):
+            d.compare_and_set("k", 5, 6, fence=released)
+        assert d["k"] == 1

@@ -10,14 +10,17 @@ from types import SimpleNamespace
 from typing import NamedTuple
 
 import pytest
+from msgspec.structs import replace
 
 from replidict import Options
-from replidict.calls import read_set
+from replidict.calls import read_set, remote_read_set
+from replidict.calls.answers import answer_to
 from replidict.calls.keyspace import Keyspace
 from replidict.calls.read_set import Changed, ReadSet
+from replidict.calls.remote_read_set import RemoteReadSet
 from replidict.fsm import commands as cmd
 from replidict.fsm.transactions import conflicts_under
-from replidict.fsm.values.codec import encode_key
+from replidict.fsm.values.codec import decode_key, encode_key
 from replidict.local_copy.watch_history import History
 from tests.support.state_machine import machine_after, perform, reloaded
 from tests.support.storage import put
@@ -204,6 +207,84 @@ def test_all_reads_are_from_one_state(rng):
 
     for _ in range(300 * EFFORT):
         transact(Node(rng.sample(KEYS, 3), rng.choice([1, 100, 100])), odds=rng.choice([0, 0.1, 0.3]))
+
+
+def remote_reads(node, copied):
+    """Return the reads of a transaction in a process that copies the prefix "b/" from `copied`, and asks `node` for
+    the rest."""
+
+    def copies(key):
+        return str(key).startswith("b/")
+
+    def ask(query, seconds):
+        answer = answer_to(node, query)
+        items = [node.states[-1][decode_key(row.key)] for row in answer.rows]  # a row doesn't equal its item
+        return replace(answer, rows=items)
+
+    copy = SimpleNamespace(
+        machine=copied.machine,
+        mirrored_changes=copied.history,
+        prefixes=("b/",),
+        copies=copies,
+        lists=copies,
+        access=None,
+        unconfirmed_reads=None,
+        is_loading=False,
+        await_copy=lambda seconds: None,
+        check_access=lambda touch: None,
+    )
+    return RemoteReadSet(copy, Keyspace(copy, OPTIONS, ask=ask))
+
+
+@pytest.mark.parametrize("few", [0, remote_read_set.FEW])
+def test_all_reads_of_a_partial_copy_are_from_one_state(monkeypatch, few):
+    """That holds whether or not earlier reads are sent along with a query, and even if the copy lags."""
+    monkeypatch.setattr(remote_read_set, "FEW", few)
+    rng = Random(few)
+    for _ in range(250 * EFFORT):
+        keys = rng.sample(KEYS, 3)
+        node = Node(keys)
+        reads = remote_reads(node, copied=rng.choice([node, Node(keys)]))
+        seen = []
+        with suppress(Changed):
+            for read in rng.choices(2 * GETS + RANGES + WHOLE, k=4):
+                seen.append((read, read.through(reads)))
+                if rng.random() < 0.6:
+                    node.write(*node.random_writes(rng))
+        assert seen and any(fits(seen, state) for state in node.states), seen
+        assert fits(seen, node.states[-1]) or not node.would_commit(reads), seen
+
+
+def test_a_copied_key_does_not_show_half_of_a_write():
+    node = Node()
+    reads = remote_reads(node, copied=node)
+    reads.find("a/1")
+    steps = node.writing(delete("a/1"), delete("b/1"))
+    next(steps)
+    next(steps)
+    with pytest.raises(Changed):
+        reads.find("b/1")
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_the_node_checks_a_transaction_that_commits_nothing(has_failed):
+    """A partial copy can't know that a key is gone. So it asks before it returns a result, or passes on an error."""
+
+    def ask(query, seconds, linearizable=False):
+        assert linearizable
+        yield
+        return answer_to(node, query)
+
+    for read in [Get("a/1"), Page("a/"), Listing("a/"), Count([]), *WHOLE]:
+        node = Node()
+        reads = remote_reads(node, copied=Node())
+        read.through(reads)
+        node.write(delete("a/1"))
+        if has_failed:
+            assert reads.explains_error(), read
+        else:
+            list(reads.catch_up(SimpleNamespace(ask=ask), 1))
+            assert reads.stale(), read
 
 
 def test_only_a_change_to_what_was_read_is_a_conflict(rng):

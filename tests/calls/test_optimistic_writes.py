@@ -1,0 +1,75 @@
+"""A call that reads before it writes notices another write in between (guarantee: Atomic)."""
+
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+
+from replidict.local_copy.calls import NOTHING
+from replidict.local_copy.waiting import on_write
+
+
+@dataclass
+class Order:
+    count: int
+
+
+@contextmanager
+def overtaken_by(*rivals):
+    """Call one of these functions just before each of the block's first writes is sent."""
+    waiting = list(rivals)
+
+    def overtake(copy, prepared):
+        if waiting and prepared is not NOTHING:
+            on_write.set(None)
+            waiting.pop(0)()
+            on_write.set(overtake)
+
+    token = on_write.set(overtake)
+    try:
+        yield
+    finally:
+        on_write.reset(token)
+    assert not waiting
+
+
+def test_a_typed_call_uses_the_newest_value(any_dict):
+    """The first attempt and the retry are both overtaken."""
+    numbers = any_dict.sub("numbers/", type=int)
+    for call, result, afterwards in [
+        (lambda: numbers.pop("k"), 5, None),
+        (numbers.popitem, ("k", 5), None),
+        (lambda: numbers.increment("k"), 6, 6),
+        (lambda: numbers.compare_and_set("k", 1, 2), False, 5),
+    ]:
+        numbers["k"] = 1
+        with overtaken_by(partial(numbers.set, "k", 1), partial(numbers.set, "k", 5)):
+            assert call() == result
+        assert numbers.get("k") == afterwards
+
+
+def test_a_typed_increment_notices_that_its_key_was_created(d):
+    """The key keeps the ttl that its creator gave it."""
+    numbers = d.sub("numbers/", type=int)
+    for ttl in (None, 7200):
+        numbers.clear()
+        with overtaken_by(partial(numbers.set, "k", 5, ttl=3600)):
+            assert numbers.increment("k", ttl=ttl) == 6
+        assert round(numbers.ttl("k") / 3600) == 1
+
+
+def test_unknown_fields_that_have_just_been_written_are_kept(any_dict):
+    orders = any_dict.sub("orders/", type=Order, keep_unknown=True)
+    for call in (partial(orders.set, "k", Order(2)), partial(orders.update, other=Order(2), k=Order(2))):
+        orders.clear()
+        with overtaken_by(*(partial(any_dict.set, "orders/k", {"count": 1, "note": note}) for note in ("old", "new"))):
+            call()
+        assert any_dict["orders/k"] == {"count": 2, "note": "new"}
+
+
+def test_a_write_that_keeps_unknown_fields_needs_its_revision_until_the_end(d):
+    orders = d.sub("orders/", type=Order, keep_unknown=True)
+    for call in (orders.set_if, orders.replace):
+        revision = orders.set("k", Order(1))
+        with overtaken_by(partial(orders.set, "k", Order(5))):
+            assert not call("k", Order(2), revision=revision)
+        assert orders["k"] == Order(5)
