@@ -604,3 +604,69 @@ def test_a_node_shows_that_it_is_alive_while_it_looks_up_many_leases(machine, mo
     context.run(on_long_work.set, lambda: lookups_between_calls.append(set()))
     context.run(session, last(leases))
     assert len(set().union(*lookups_between_calls)) == 6000 and max(map(len, lookups_between_calls)) <= 2001
+
+
+def test_a_token_can_not_manage_the_cluster_even_with_all_keys():
+    """So it can't extend its own life, or lift its quota."""
+    session = Session(with_token(replace(APP, write=("",))))
+    for operation in (
+        replace(APP, name="second", id="id2"),
+        cmd.UpdateToken("app", None, None, True, None),
+        cmd.RevokeToken("app"),
+        cmd.SetQuota("own/", None, False),
+        cmd.AsToken("id", put("own/a")),
+    ):
+        assert is_denied(*session(operation)), operation
+
+
+def test_a_token_is_not_replaced_by_one_with_its_name_or_id(machine):
+    """Otherwise revoking the name would leave a token valid."""
+    assert perform(machine, replace(APP, id="id2"), replace(APP, name="second")) == [False, False]
+
+
+def test_every_change_to_a_queue_or_stream_needs_the_right_to_write(machine):
+    """The right to read it is not enough."""
+    session = Session(machine)
+    session(cmd.OpenLease(1, 1000))
+    queue = "flags/q/"
+    for operation in (
+        cmd.Append(queue, encode(1), None),
+        cmd.PutJob(queue, encode(1), 0, 0),
+        cmd.PutUniqueJob(queue, encode(1), 0, 0, "name"),
+        cmd.TakeLimitedJob(queue, 2, 1, False, 1, 1),
+        cmd.TakeJobAs(queue, 2, 1, False, 1, 1, 1),
+        cmd.FinishJob(encode_key(key_of(queue, 1)), 2),
+        cmd.SetJobError(queue, 1, 1, "error"),
+        cmd.RetryJob(queue, 1),
+        cmd.CancelJob(queue, 1),
+        cmd.AdoptEntries(queue, True),
+        cmd.DestroyEntries(queue, True, [1], None),
+        cmd.Transact([], [cmd.ImportJob(queue, 1, 0, 0, 0, False, None, None)]),
+    ):
+        assert is_denied(*session(operation)), operation
+
+
+def test_keys_that_are_not_strings_need_the_right_to_write_everything():
+    """The right to read everything is not enough, and bytes don't count as the text that they spell."""
+    session = Session(with_token(replace(APP, read=("",))))
+    assert all(map(is_denied, session(put(7), put(None), put(b"own/a"), put(("own/a",)))))
+
+
+def test_a_request_ends_when_its_token_loses_any_one_prefix():
+    """It goes on if the token only gains rights."""
+    access = Access("app", ("a/", "b/"), ("c/", "d/"))
+    for current in (None, replace(access, read=("a/",)), replace(access, read=("",), write=("c/",))):
+        assert access.refusal(current) is not None
+    assert access.refusal(access) is access.refusal(Access("app", (), ("",))) is None
+
+
+def test_a_restarted_node_closes_the_same_sessions_for_their_results(machine, monkeypatch):
+    """The results that were kept before the restart still count."""
+    monkeypatch.setattr(guard, "RESULT_BYTES_MAX", 5000)
+    large = cmd.SetDefault(encode_key("own/a"), encode(b"x" * 3000))
+    first = Session(machine)
+    first(large)
+    machine.take_changes()
+    for each in (reloaded(machine), machine):
+        Session(each)(large)
+        assert first.number not in each.sessions

@@ -503,3 +503,11 @@ def test_errors_show_only_the_ends_of_many_bytes(kind: type[bytes | bytearray]) 
         assert tracemalloc.get_traced_memory()[1] < 100_000
     finally:
         tracemalloc.stop()
+
+
+def test_a_zone_makes_a_time_or_a_container_unportable() -> None:
+    """So `pop` doesn't remove a value that its caller may be unable to decode."""
+    for name in ("UTC", "Etc/UTC", "Asia/Baku", "Asia/Tokyo", "Europe/Paris", "America/Argentina/Buenos_Aires"):
+        moment = dt.datetime(2024, 1, 1, tzinfo=ZoneInfo(name))
+        for value in (moment, moment.timetz(), {"at": [(1, moment)]}):
+            assert not is_portable(encode(value)), value

@@ -257,3 +257,38 @@ def test_a_huge_int_is_not_converted_to_be_compared_with_another_number(monkeypa
     monkeypatch.delattr(equality, "_as_decimal")  # any conversion now fails
     for other in Decimal("1.5"), Decimal("1e7000000"):
         assert not equal(encode(10 << 24_000_000), encode(other))
+
+
+_NOON = dt.datetime(2024, 1, 1, 12)
+_SIMILAR_KEYS = [
+    None, False, 0, -0.0, True, 1, 1.0, Decimal("1.00"), -1, 0.5, Decimal("0.5"), 0.1, Decimal("0.1"), 2**53 + 1,
+    2.0**53, 2**70, 2.0**70, -(2**70), float("inf"), Decimal("inf"), Decimal("-inf"), "", "1", b"2", (), (1,), (1.0,),
+    (1, 2), (2, 1), ((1,), 2), ((1, 2),), frozenset(), frozenset([1, 9]), frozenset([9.0, 1]), dt.timedelta(1),
+    dt.timedelta(1, 0, 1), _NOON, _NOON.date(), _NOON.time(), _NOON.replace(microsecond=1),
+    _NOON.replace(tzinfo=dt.UTC), _NOON.replace(hour=13, tzinfo=dt.timezone(dt.timedelta(hours=1))),
+]  # fmt: skip
+
+
+def test_similar_keys_are_the_same_only_if_python_says_so() -> None:
+    """A reader looks for a key in the place where the state machine has stored it."""
+    places = [(key, canonical_key(encode_key(key))) for key in _SIMILAR_KEYS]
+    for key, place in places:
+        assert canonical_key_of(key) == place
+        for other, other_place in places:
+            assert (place == other_place) is (key == other), (key, other)
+
+
+@pytest.mark.parametrize("is_quick", [True, False])
+def test_similar_values_are_equal_only_if_python_says_so(is_quick: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That holds with and without the quick comparison."""
+
+    def too_deep(*arguments: object) -> None:
+        raise RecursionError
+
+    if not is_quick:
+        monkeypatch.setattr("replidict.fsm.values.equality._quick", too_deep)
+    containers = [[], [1], [1.0], [1, 2], [2, 1], {1, 9}, {}, {1: 2}, {1: 2, 3: 4}, {3: 4, 1: 2.0}, {1: 4, 3: 2}]
+    values = [(value, encode(value)) for value in [*_SIMILAR_KEYS, *containers]]
+    for left, encoded in values:
+        for right, other in values:
+            assert equal(encoded, other) is (left == right), (left, right)

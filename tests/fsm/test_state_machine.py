@@ -37,6 +37,7 @@ from tests.support.state_machine import (
     machine_after,
     new_state_machine,
     perform,
+    reloaded,
     replay,
 )
 from tests.support.storage import Rig, directory_in_memory, put
@@ -570,3 +571,63 @@ def test_changes_absorb_what_follows(history: list[bytes], cuts: list[int]) -> N
 def test_every_operation_can_be_applied():
     """The dispatch table has every type of operation. A missing one would stop all nodes."""
     assert _PERFORM.keys() == set(get_args(cmd.Operation))
+
+
+# -- snapshots ------------------------------------------------------------------------------------------------------
+
+
+def test_one_unacknowledged_result_is_kept_too() -> None:
+    """With two batches in flight, a retry of the first gets its results, also from a node that has restarted."""
+    machine = machine_after(put("a", 1))
+    apply_batch(machine, batch(2, put("a", 2), acknowledged=1))
+    apply_batch(machine, batch(3, acknowledged=1))
+    assert machine.take_changes().sessions == machine.sessions
+    assert apply_batch(reloaded(machine), batch(2, put("a", 2))) == [2]
+
+
+def test_a_snapshot_keeps_the_order_in_which_sessions_end() -> None:
+    """The order in which its sessions were stored doesn't matter."""
+    sessions = [(1, Session(1, 9, ())), (2, Session(3, 7, ())), (3, Session(2, 8, ()))]
+    machine = new_state_machine(4)
+    machine.restore(LoadedState([], sessions, index=9, revision=0, next_position=1))
+    assert list(machine.sessions) == [2, 3, 1]
+
+
+def test_a_snapshot_shares_only_identical_items_with_the_state_that_it_replaces() -> None:
+    """An item differs if its value, its revision or its position does."""
+    old = machine_after(put("a", 1), put("a", 1))
+    for writes in ([put("a", 1), put("a", 2)], [put("a", 1)] * 3, [put("b", 1), put("a", 1)]):
+        new = machine_after(*writes)
+        assert reloaded(new, replaces=old).items == new.items
+
+
+def test_a_snapshot_of_another_history_is_recognized() -> None:
+    """It has another origin, or another term has written this node's last entry. An old cluster may replace its origin
+    when it raises its level, so then the data decides."""
+
+    def history(level: int, origin: str, term: str, *writes: cmd.Operation) -> StateMachine:
+        machine = machine_after(*writes)
+        apply_next(machine, cmd.encode(cmd.RaiseLevel(level, origin)))
+        apply_next(machine, cmd.encode(cmd.BeginTerm(term)))
+        machine.take_changes()
+        return machine
+
+    final = cmd.FINAL_ORIGIN_LEVEL
+    a = put("a", 1)
+    b = put("b", 1)
+    for own_level, leader, diverges in [
+        (final, history(final, "ours", "term", a, b), False),
+        (final, history(final, "ours", "other", a, b), True),
+        (final, history(final, "theirs", "term", a, b), True),
+        (final - 1, history(final - 1, "theirs", "term", a, b), True),
+        (final - 1, history(final, "theirs", "term", a, b), False),
+        (final - 1, history(final, "theirs", "term", a, b, put("a", 2)), False),
+        (final - 1, history(final, "theirs", "term", a), True),
+        (final - 1, history(final, "theirs", "term", b, a), True),
+        (final - 1, history(final, "theirs", "term", a, put("b", 2)), True),
+        (final - 1, history(final, "theirs", "term", a, put("c", 1)), True),
+    ]:
+        rows = [(item.position, item.key, item.value, item.revision) for item in leader.items.values()]
+        system_rows = leader.system_rows.items()
+        snapshot = LoadedState(rows, [], index=9, revision=leader.revision, next_position=9, system_rows=system_rows)
+        assert bool(history(own_level, "ours", "term", a, b).divergence_from(snapshot)) is diverges

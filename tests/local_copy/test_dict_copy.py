@@ -1,0 +1,108 @@
+"""What every kind of copy shows to its readers, and when."""
+
+from __future__ import annotations
+
+from operator import contains, getitem
+from random import Random
+from unittest.mock import Mock
+
+import pytest
+
+from replidict.errors import ReadTimeout, RemovedError, ReplidictError, StorageError
+from replidict.fsm import commands as cmd
+from replidict.fsm.access.rights import Access
+from replidict.fsm.loaded_state import LoadedState
+from replidict.fsm.values.codec import encode_key
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.options import Options
+from tests.support.state_machine import machine_after, perform
+from tests.support.storage import put
+
+
+class Copy(DictCopy):
+    """A copy without a thread, in which every wait times out at once."""
+
+    is_new = lacks_data = False
+    status = round_trips = slow_link = step = idle_until = is_due = stop = Mock()
+    wait = staticmethod(lambda *_: False)
+
+
+@pytest.fixture
+def copy():
+    return Copy(machine_after(put("a", 1)), Mock(clock=lambda: 0.0, rng=Random(0)), Mock(), Options(), Mock())
+
+
+def test_a_copy_that_may_have_gone_backwards_is_never_shown(copy):
+    """Neither a timeout, nor a write of many keys, nor a snapshot reveals it."""
+    copy.withhold_copy()
+    read = Mock()
+    copy.call(read, reads=True)
+    assert not copy.request_fallback()
+    copy.fall_back()
+    perform(copy.machine, put("a", 2), put("b", 2))
+    perform(copy.machine, cmd.DeletePrefix("a"), cmd.Expiring(put("c", 1), 5, None))
+    copy.machine.hide_expired(5)
+    copy.machine.restore(LoadedState([], [], index=9, revision=9, next_position=9))
+    for look in (copy.machine.count, copy.machine.copy, copy.lock_infos, lambda: copy.machine.find("a")):
+        with pytest.raises(ReadTimeout):
+            look()
+    with pytest.raises(ReplidictError):
+        copy.check_readable_in_node_thread()
+    copy._answer_calls()
+    read.assert_not_called()
+    copy.show_copy()
+    copy._answer_calls()
+    read.assert_called_once()
+
+
+@pytest.mark.parametrize(
+    ("is_new", "leader", "shown"), [(True, "a:1", False), (True, None, True), (False, "a:1", True)]
+)
+def test_a_new_copy_does_not_fall_back_while_a_leader_can_fill_it(copy, is_new, leader, shown):
+    """Readers would take all keys for absent."""
+    copy.is_new = is_new
+    copy.consensus.state.leader = leader
+    copy.withhold_copy()
+    copy.show_when_confirmed(False)
+    assert copy.request_fallback() is shown
+
+
+@pytest.mark.parametrize("read", [getitem, contains, lambda items, key: items.get(key)])
+def test_each_kind_of_lookup_in_an_unconfirmed_copy_is_noted(copy, read):
+    """So the copy can tell later that the program has missed a write to that key."""
+    copy.withhold_copy()
+    copy.show_when_confirmed(False)
+    copy.fall_back()
+    machine = copy.machine
+    perform(machine, put("b", 2), put("a", 2))
+    read(machine.readable, "a")
+    assert not copy.unconfirmed_reads.include(encode_key("b"))
+    assert not copy.unconfirmed_reads.has_missed(machine.items["a"])
+    perform(machine, put("a", 3))
+    assert copy.unconfirmed_reads.has_missed(machine.items["a"])
+
+
+def test_a_partial_copy_answers_only_for_what_it_has_completely(copy):
+    """With a token, it needs all the parts that the token may read."""
+    copy.prefixes = ("a/b/", "c/d/")
+    assert [*filter(copy.copies, ["", "a/", "a/b/", "a/b/c", 7, b"a/b/"])] == ["a/b/", "a/b/c"]
+    assert not copy.lists("a/")
+    copy.access = Access("app", ("a/b/", "c/d/"), ("c/e/",))
+    assert [*filter(copy.lists, ["", "a/", "c/"])] == ["a/"]
+
+
+def test_a_snapshot_is_reported_to_all_that_wait_for_changes(copy):
+    """It may have replaced the entry that answers a write, ends a lease or takes a lock away."""
+    copy.history, copy.proposals, copy.leases, copy.locks = (Mock() for _ in range(4))
+    copy.on_snapshot_installed()
+    assert copy.history.reset.called and copy.proposals.on_snapshot_installed.called
+    assert copy.leases.recheck_all.called and copy.locks.recheck_all.called
+
+
+@pytest.mark.parametrize("error", [StorageError, RemovedError])
+def test_a_fatal_error_in_a_call_stops_the_node(copy, error):
+    """Other errors go only to the caller."""
+    copy.call(Mock(side_effect=ValueError))
+    copy.call(Mock(side_effect=error("fatal")))
+    with pytest.raises(error):
+        copy._answer_calls()
