@@ -142,3 +142,11 @@ def test_a_write_needs_both_its_condition_and_its_fence(served):
             with pytest.raises(LockLost):
                 client.request(msg.SetFencedRequest, key, ONE, "app/lock", token, ttl, *conditions)
     assert node["app/key"] == "new" and "app/absent" not in node
+
+
+def test_only_the_last_part_of_a_large_write_ends_it_for_a_watch(served, monkeypatch):
+    monkeypatch.setattr("replidict.node.serving.request_handler.PART_BYTES", 1)
+    node, client = served
+    node.update({"app/a": 1, "app/b": 2, "app/c": 3})
+    parts = (each for each in client.stream(msg.WatchRequest, None, None, node.revision - 1) if each.events)
+    assert [next(parts).last for _ in range(3)] == [False, False, True]

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
+from replidict import StorageError
+from replidict.client.link import NodeLink
 from replidict.fsm import commands as cmd
 from replidict.messages import copy_messages as msg
 from replidict.messages.queries import NOTHING_BUT_ORDER, encode_query
+from replidict.node.serving.copy_feed import CopyFeed
 from replidict.version import THIS
 from tests.support.clusters import QUICK, cluster, node_of
 from tests.support.token_holder import Holder
@@ -31,3 +36,26 @@ def test_a_node_that_is_behind_answers_no_query(tmp_path, term_id):
             node["key"] = number
         assert holder.effects == []
         assert term_id is None or not node_of(node).machine.coordination.tokens.owners
+
+
+@pytest.mark.parametrize(("applied", "is_refused"), [(4, False), (5, True), (6, True)])
+def test_a_copy_of_a_lost_log_is_refused_as_soon_as_the_node_can_tell(applied, is_refused):
+    feed = mock.Mock()
+    feed._node.machine = mock.Mock(applied_index=applied, term_ids=mock.Mock(at={5: "kept"}.get))
+    assert CopyFeed._why_diverged(feed, 5, "kept") is None
+    assert bool(CopyFeed._why_diverged(feed, 5, "lost")) == is_refused
+
+
+@pytest.mark.parametrize(("term_id", "index", "sent"), [(None, 5, 5), ("unknown", 5, None), ("unknown", 6, 6)])
+def test_an_unverified_copy_is_not_told_that_it_is_current(term_id, index, sent):
+    feed = mock.Mock()
+    process = mock.Mock(term_id=term_id, oldest_state=5)
+    CopyFeed._reply_with_index(feed, process, 1, index)
+    feed._reply.assert_called_once_with(process, msg.Reply(1, sent))
+
+
+def test_a_process_notices_a_single_lost_entry():
+    link = mock.Mock(_index_to_verify=5)
+    with pytest.raises(StorageError, match="has lost writes"):
+        NodeLink._verify(link, 4)
+    NodeLink._verify(link, 5)
