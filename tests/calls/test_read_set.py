@@ -82,6 +82,30 @@ def test_a_transaction_that_only_reads_outlives_changes_to_what_it_has_read(dict
             assert "absent" not in t and t.scan("e/") == [("e/1", 5)]
 
 
+def test_a_transaction_never_sees_half_of_a_removal(dict_of_module):
+    """Two keys are removed at once. A transaction that has seen one doesn't find the other absent, whatever the type of
+    the keys, and however many others it has read."""
+    d = emptied(dict_of_module)
+    for first, second in [("a", "b"), (1, 2), ((1, "a"), b"b"), (None, 2.0)]:
+        for earlier in (0, FEW_KEYS + 1):
+            d.update({first: 1, second: 1})
+            with pytest.raises(TransactionConflict), d.transaction() as t:
+                assert not any(t.get(f"a/{number}") for number in range(earlier))
+                assert first in t
+                write_concurrently(d.delete_many, [first, second])
+                t.get(second)
+
+
+def test_later_reads_fit_a_count_of_all_keys(dict_of_module):
+    """A transaction that has counted no keys never finds one, by any kind of read."""
+    for read in (lambda t: t.get("a"), lambda t: t.get(1), lambda t: t.scan("a"), lambda t: t.scan(), len):
+        d = emptied(dict_of_module)
+        with pytest.raises(TransactionConflict), d.transaction() as t:
+            assert len(t) == 0
+            write_concurrently(d.update, {"a": 1, 1: 1})
+            read(t)
+
+
 def test_a_function_that_only_reads_runs_once_on_a_current_copy(replidict_dict):
     """If a function of `transact` only reads, and the local copy was current, it is not run again although the key is
     changed meanwhile."""

@@ -178,6 +178,14 @@ def test_each_readable_part_of_a_fenced_transactions_ranges_is_checked(machine, 
     assert session(cmd.Fenced("own/lock", fence, commit)) == [4 if changed == "other/a" else []]
 
 
+@pytest.mark.parametrize("removed", ["flags/a", "own/a", "own/b", "other/a"])
+def test_a_removal_from_a_partly_readable_range_is_a_conflict(machine, removed):
+    """That also holds if the newest key of the range remains, but not if the token may not read the removed key."""
+    perform(machine, put("flags/a"), put("own/a"), put("own/b"), put("other/a"), cmd.Delete(encode_key(removed)))
+    commit = cmd.TransactUnder([], [put("own/c")], ranges=[(KeyRange(""), 3, 3)], read_at=4)
+    assert Session(machine)(commit) == [6 if removed == "other/a" else []]
+
+
 def test_the_right_to_read_allows_no_change(machine):
     """That holds for keys, prefixes, queues and locks, however the write is wrapped, and whoever sends it."""
     key = encode_key("flags/a")

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from decimal import Decimal, localcontext
 from enum import IntEnum
 from importlib import import_module
+from itertools import product
 from pathlib import Path
 from typing import Any
 from uuid import UUID, SafeUUID
@@ -25,7 +26,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from replidict.errors import EncodingError, brief
-from replidict.fsm.values.codec import Oversized, decode, decode_key, encode, encode_key, is_portable, least_size
+from replidict.fsm.values.codec import (
+    Oversized,
+    decode,
+    decode_key,
+    encode,
+    encode_all,
+    encode_key,
+    is_portable,
+    least_size,
+)
 from replidict.fsm.values.decoding import MAX_DEPTH
 from tests.support.values import (
     exactly_equal,
@@ -80,6 +90,16 @@ def test_key_round_trip(key: Any) -> None:
     back = decode_key(encode_key(key))
     assert exactly_equal(back, key)
     assert {key: "found"}[back] == "found"
+
+
+def test_values_that_are_encoded_together_keep_their_types() -> None:
+    """`encode_all` has shortcuts for some mixtures of types. They give the same bytes as `encode`."""
+    texts = ["a", "\ud800", b"a", bytearray(b"a")]
+    numbers = [None, True, 1, 2**64, 1.0, Decimal(1)]
+    containers = [(1,), [(1,)], {"a": (1,)}, {1}, frozenset([1])]
+    others = [UUID(int=1), dt.date.min, dt.time.min, dt.datetime.min, dt.timedelta(1)]
+    for pair in product([*texts, *numbers, *containers, *others], repeat=2):
+        assert encode_all(pair) == [*map(encode, pair)], pair
 
 
 def test_huge_int() -> None:
@@ -202,6 +222,8 @@ def test_refused(value: Any, words: list[str]) -> None:
         encode(value)
     for word in words:
         assert word in str(caught.value)
+    with pytest.raises(EncodingError):
+        encode_all([value])
 
 
 def test_zone_from_a_file_is_refused() -> None:

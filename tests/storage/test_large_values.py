@@ -147,6 +147,26 @@ def test_what_is_written_for_each_byte_stored(tmp_path: Path) -> None:
 # -- deleting -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("dropped_by", ["truncation", "snapshot"])
+def test_values_that_are_written_again_after_their_entry_was_dropped_are_kept(tmp_path: Path, dropped_by: str) -> None:
+    """A new leader drops an entry, and the write is retried at a later index. The state table must refer to the values
+    of the new entry, because those of the old one are deleted."""
+    content = {"first": noise(LARGE + 1), "second": noise(LARGE + 2)}
+    with open_rig(tmp_path / "n") as node:
+        raise_feature_level(node).put("first", 0)
+        earlier = node.snapshot(tmp_path / "snapshot")
+        [dropped] = node.append(*(put(key, value) for key, value in content.items()))
+        node.store.commit()
+        if dropped_by == "truncation":
+            node.log.truncate(dropped.index)
+        else:
+            node.install(earlier)
+        node.perform_alone(cmd.NoOp())
+        node.perform_alone(cmd.decode(dropped.command))
+    with open_rig(tmp_path / "n") as restarted:
+        assert restarted.content() == content and not inconsistent_rows(restarted)
+
+
 def test_what_looks_like_a_value_is_not_taken_for_one(tmp_path: Path) -> None:
     """Keys and values that contain the header of a large value, or a whole one, are stored correctly."""
     value = noise(LARGE + 10)

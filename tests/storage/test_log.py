@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -209,6 +210,22 @@ def test_an_entry_that_vanishes_from_the_table_is_damage(tmp_path: Path) -> None
         execute(node.file, "DELETE FROM log WHERE idx = 1")
         with pytest.raises(DamagedStorageError, match="log entry 1 is missing"):
             node.log.entries_from(1, 1000, last=1)
+
+
+@pytest.mark.parametrize("change", ["log SET command = x'00'", "log SET term = 7", "large_value SET value = x'00'"])
+@pytest.mark.parametrize(
+    "read", [lambda log: log.entries_from(1, 100_000), lambda log: log.term_at(3)], ids=["entries", "term"]
+)
+def test_an_entry_that_changes_in_the_table_is_damage(
+    tmp_path: Path, change: str, read: Callable[[CachedLog], object]
+) -> None:
+    """A running node checks each old entry that it reads from disk, so that it never sends damage to a follower."""
+    with open_rig(tmp_path, log_retain=10) as node:
+        raise_feature_level(node).put("large", "x" * 20_000)
+    with open_rig(tmp_path, log_retain=10) as node:
+        execute(node.file, f"UPDATE {change} WHERE rowid >= 3")
+        with pytest.raises(DamagedStorageError, match="checksum of log entry 3"):
+            read(node.log)
 
 
 def test_a_large_value_goes_only_into_its_own_entry(tmp_path: Path) -> None:

@@ -143,6 +143,20 @@ def test_a_refused_lease_fails_the_call_that_needs_it(node, token, monkeypatch):
                 call()
 
 
+def test_a_holder_cannot_use_the_session_of_another_token(node, token):
+    """It can neither write with the other token's rights, nor get a result by repeating that token's last batch."""
+    node.update({"other/a": CANARY, "other/b": 1})
+    machine = node_of(node).machine
+    with connect(node, node.create_token("other", write="other/")) as other, holder_of(node, token) as holder:
+        assert other.pop("other/a") == CANARY
+        [number] = machine.coordination.tokens.owners
+        last = machine.sessions[number].sequence
+        holder.connect(EVERYTHING)
+        for sequence in (last, last + 1):
+            assert holder.write_as(number, sequence, cmd.Delete(encode_key("other/b"))) == "NO_SESSION"
+        assert "other/b" in node and CANARY.encode() not in holder.received
+
+
 def test_a_holder_never_gets_the_log_or_another_session(node, token):
     """A token's client can't follow the raw log, write in another program's session, see digests, or forward internal
     commands. It never receives another program's result."""
