@@ -278,11 +278,14 @@ def load_log(
 
 def read_entries(db: sqlite3.Connection, file_format: int, first: int, last: int, max_bytes: int) -> list[Entry]:
     """Return the entries from `first` to `last`, or as many of them as fit into `max_bytes`. At least one is returned,
-    even if it is larger. Raises `Damage` if none is found or a checksum is wrong."""
+    even if it is larger. Raises `Damage` if none is found, there is a gap, or a checksum is wrong."""
     with closing(checked(log_rows(db, file_format, first, last), log_crc, "log entry {}")) as rows:
         found = _fitting((Entry(index, term, command) for index, term, command, _ in rows), max_bytes)
     if not found:
         raise Damage(f"log entry {first} is missing")
+    for expected, entry in enumerate(found, first):
+        if entry.index != expected:
+            raise Damage(f"log entry {expected} is missing")
     return found
 
 

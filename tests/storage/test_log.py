@@ -212,6 +212,17 @@ def test_an_entry_that_vanishes_from_the_table_is_damage(tmp_path: Path) -> None
             node.log.entries_from(1, 1000, last=1)
 
 
+@pytest.mark.parametrize("missing", [1, 2])
+def test_a_gap_in_the_table_is_damage(tmp_path: Path, missing: int) -> None:
+    """A running node doesn't send a follower the entries after a missing one in its place."""
+    with open_rig(tmp_path, log_retain=10) as node:
+        node.put_many("k", 3)
+    with open_rig(tmp_path, log_retain=10) as node:
+        execute(node.file, f"DELETE FROM log WHERE idx = {missing}")
+        with pytest.raises(DamagedStorageError, match=f"log entry {missing} is missing"):
+            node.log.entries_from(1, 1000)
+
+
 @pytest.mark.parametrize("change", ["log SET command = x'00'", "log SET term = 7", "large_value SET value = x'00'"])
 @pytest.mark.parametrize(
     "read", [lambda log: log.entries_from(1, 100_000), lambda log: log.term_at(3)], ids=["entries", "term"]
