@@ -81,15 +81,11 @@ class Output:
 def export(client: Client, prefix: str, database: Path | None) -> None:
     """Export all keys, or those that begin with PREFIX.
 
-    Prints a consistent snapshot as JSON Lines, in insertion order, for `replidict import`. It includes each
-    value's type and remaining `ttl`, and each job's `state`, `priority`, remaining `delay`, `attempts`, `unique` name
-    and `error`. An adapter's entry also has `expires_at_ms`, the Unix time at which it ends whatever its ttl.
+    Prints a consistent snapshot as JSON Lines, for `replidict import`. It includes each
+    value's type and remaining `ttl`, and each job's state.
 
     An export lacks the counters of queues and streams, revisions, history, leases, locks, access tokens and quotas. So
     job numbers and fencing tokens can repeat in another cluster. To move a whole dict, use `replidict backup`.
-
-    With --sqlite, each line becomes a row of the table `entries`, which `import` reads, too. `key_is_json` marks a key
-    that is not a string.
     """
     hint_at_prefix(prefix, prefix.rstrip("*") or "no PREFIX")
     prints_to_terminal = database is None and is_terminal(sys.stdout)
