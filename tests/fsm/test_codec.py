@@ -49,6 +49,7 @@ tz: Any = import_module("dateutil.tz")
 # Strategies for nested values of all supported types.
 
 
+@pytest.mark.slow
 @given(values)
 def test_a_value_that_just_fits_is_accepted(value: Any) -> None:
     """Measuring never overestimates a value, even if it has the same parts several times."""

@@ -185,6 +185,7 @@ LOOPS = {
     "holders": lambda process: holders_in(process.machine, "x"),
     "open": lambda process: process.locks.open,
     "requests_for": lambda process: process.locks.requests_for("x"),
+    "recheck_line": lambda process: process.locks.recheck_line(),
     "step": lambda process: process.leases.step(),
     "drop_user": lambda process: process.leases.drop_user(None, 1),
     "elapse": lambda process: process.leases.elapse(0),
