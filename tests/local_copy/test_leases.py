@@ -128,6 +128,24 @@ def test_the_node_renews_leases_whose_renewal_is_stuck(process):
         assert kept.lost.is_set() == (process.now >= 16 + TRUSTED)
 
 
+@pytest.mark.parametrize("answered", ["write", "direct request"])
+def test_a_late_answer_does_not_count_for_a_later_renewal(process, answered):
+    """The later renewal may never arrive, so the ttl counts from when the answered one was sent."""
+    lease = process.lease()
+    asked_at = []
+    process.leases.renew_directly = lambda ids, now: asked_at.append(now)
+    for process.now in range(18):
+        process.step()
+    assert asked_at == [13, 16]
+    if answered == "write":
+        sent_at = 10
+        process.commit()
+    else:
+        sent_at = 13
+        process.leases.on_renewed([lease.id], sent_at)
+    assert process.leases.remaining(lease) == sent_at + TRUSTED - process.now
+
+
 @pytest.mark.parametrize("seconds", [0.0001, 0.0014, 1, 2.5])
 def test_rounding_never_shortens_a_ttl(seconds):
     """A ttl is long enough even if it begins at the very end of one of the cluster's milliseconds."""
