@@ -173,6 +173,7 @@ class Source:
     def add_probes(self) -> None:
         """From now on, note in `evaluated` which functions of this file run, and what their conditions say."""
         probed = {id(mutant.change.probed) for mutant in self.mutants}
+        conditions.update(id(mutant.change.probed) for mutant in self.mutants if len(mutant.change.when) == 1)
 
         def call(label: object, value: ast.AST) -> ast.Call:
             return ast.Call(ast.Name("_probe", ast.Load()), [ast.Constant(label), value], [])
@@ -210,10 +211,12 @@ def nested_code(code: CodeType) -> Iterator[CodeType]:
 
 
 evaluated = set[tuple[object, bool]]()
+conditions = set[int]()
+"""The probes for which the truth of a value matters. For other values, `bool` might fail or have an effect."""
 
 
 def probe(label: object, value: object) -> object:
-    evaluated.add((label, bool(value)))
+    evaluated.add((label, label not in conditions or bool(value)))
     return value
 
 
