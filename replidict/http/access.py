@@ -253,9 +253,9 @@ def _check_local(scope: Scope, headers: Headers) -> None:
 def _hide_tokens(problem: Problem, headers: Headers) -> None:
     """Keep an error from repeating an access token, or the request's own token, as part of a key or a name.
 
-    Messages shorten long keys, so either end of a token counts there. Programs rely on `keys`, so it loses no key that
-    may match by chance. The server's token is not searched for unless the request has sent it: a client could guess it
-    from what is hidden.
+    Messages shorten long keys, so either end of a token counts there. Programs rely on `keys`, so a short token hides
+    only a key that equals it. The server's token is not searched for unless the request has sent it: a client could
+    guess it from what is hidden.
     """
     sent = headers.get("Authorization", "").partition(" ")[2].strip()
     ends = (sent[:16], sent[-16:]) if len(sent) >= TOKEN_MIN_BYTES else ()
