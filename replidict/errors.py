@@ -1,20 +1,18 @@
-"""The exceptions of this package, and functions that shorten values for error messages."""
+"""The exceptions of this package."""
 
 from __future__ import annotations
 
 import copyreg
 import re
-import reprlib
-import signal
-import sys
-from contextlib import suppress
-from itertools import pairwise
-from types import FrameType
-from typing import Any, Final, NoReturn
+from typing import Any, NoReturn
 
 from typing_extensions import override
 
-# -- errors -----------------------------------------------------------------------------------------------------------
+# Released programs may import these from here.
+from replidict.signals import from_signal, ignoring, reraise_signal  # noqa: F401
+from replidict.text import brief, counted, noun_for, printable  # noqa: F401
+
+# The public classes:
 #
 #     ReplidictError
 #     +-- NotCommitted                      the write was not applied, and never will be
@@ -380,118 +378,3 @@ def waits_for_itself(kind: type[ReplidictError], what: str) -> ReplidictError:
 def raise_copy(error: ReplidictError) -> NoReturn:
     """Raise a copy of an error, so that each thread that raises it gets its own traceback."""
     raise type(error)(*error.args) from error
-
-
-# -- exceptions of signal handlers ------------------------------------------------------------------------------------
-#
-# A signal handler may raise an exception in the middle of any call, as Celery's soft time limit does. It may have any
-# class, so only its traceback distinguishes it from the error of a codec or a socket. Code in a caller's thread uses
-# these functions before it drops or wraps an exception.
-
-
-def from_signal(error: BaseException | None) -> BaseException | None:
-    """Return the exception that a signal handler has raised, if that is `error` or one of its causes."""
-    seen = set()
-    while error is not None and id(error) not in seen:
-        seen.add(id(error))
-        frames = []
-        trace = error.__traceback__
-        while trace is not None:
-            frames.append(trace.tb_frame)
-            trace = trace.tb_next
-        if any(_is_handler(frame, caller) for caller, frame in pairwise(frames)):
-            return error
-        error = error.__cause__
-    return None
-
-
-def _is_handler(frame: FrameType, caller: FrameType) -> bool:
-    """Whether `frame` belongs to a signal handler that has interrupted `caller`.
-
-    The handler may no longer be installed, so it is recognized by its arguments: a number, followed by `caller`.
-    """
-    code = frame.f_code
-    variables = frame.f_locals
-    has_varargs = bool(code.co_flags & _CO_VARARGS)
-    argument_count = code.co_argcount + 1 if has_varargs else code.co_argcount
-    names = code.co_varnames[:argument_count]
-    if any(name not in variables for name in names):  # it has deleted its unused arguments
-        installed_handlers = map(signal.getsignal, signal.valid_signals())
-        return any(getattr(handler, "__code__", None) is code for handler in installed_handlers)
-    arguments = [variables[name] for name in names]
-    if has_varargs and type(arguments[-1]) is tuple:
-        varargs = arguments.pop()
-        arguments.extend(varargs)
-    return any(isinstance(first, int) and second is caller for first, second in pairwise(arguments))
-
-
-_CO_VARARGS: Final = 4  # as in `inspect`, which is slow to import
-
-
-def reraise_signal() -> None:
-    """If the exception that is being handled comes from a signal handler, raise what the handler has raised."""
-    if (error := from_signal(sys.exception())) is not None:
-        try:
-            raise error
-        finally:
-            del error  # a reference cycle would keep the interrupted frames alive, and their files open
-
-
-class ignoring(suppress):
-    """Like `contextlib.suppress`, but never suppresses an exception that a signal handler has raised."""
-
-    @override
-    def __exit__(self, kind: Any, error: Any, trace: Any) -> bool:
-        if not super().__exit__(kind, error, trace):
-            return False
-        reraise_signal()
-        return True
-
-
-# -- short repr -------------------------------------------------------------------------------------------------------
-#
-# Shortens values for error messages and `repr`, without converting huge ints to text.
-
-
-MAX_INT_BITS: Final = 2000
-"""Ints with more bits than this are not converted to text. Python's limit for such conversions can be set as low as 640
-digits, which is 2126 bits."""
-
-
-class _Brief(reprlib.Repr):
-    def __init__(self) -> None:
-        super().__init__()
-        self.maxstring = 60
-        self.maxother = 60
-
-    @override
-    def repr_int(self, x: int, level: int) -> str:
-        if x.bit_length() > MAX_INT_BITS:
-            return f"<an int of {x.bit_length():,} bits>"
-        return super().repr_int(x, level)
-
-    def repr_bytes(self, x: bytes | bytearray, level: int) -> str:
-        """Convert only the first and last bytes of a long value, because the rest is not shown."""
-        return self.repr_instance(x if len(x) <= 2 * self.maxother else x[: self.maxother] + x[-self.maxother :], level)
-
-    repr_bytearray = repr_bytes
-
-
-def brief(value: Any) -> str:
-    """Return the shortened `repr` of a value for a message. Never raises."""
-    return _Brief().repr(value)
-
-
-def noun_for(count: int, noun: str, plural: str = "") -> str:
-    """Return the form of a noun that goes with a number. By default, the plural adds an "s"."""
-    return noun if count == 1 else plural or f"{noun}s"
-
-
-def counted(count: int, noun: str, plural: str = "") -> str:
-    """Return a number with its noun, such as "1 key" or "2,000 keys"."""
-    return f"{count:,} {noun_for(count, noun, plural)}"
-
-
-def printable(text: str, most: int = 300) -> str:
-    """Shorten text from another node, and replace unprintable characters, so that it can be logged."""
-    return "".join(char if char.isprintable() else "?" for char in text[:most])

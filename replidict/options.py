@@ -10,7 +10,7 @@ from dataclasses import dataclass, fields
 from datetime import timedelta
 from typing import TYPE_CHECKING, Literal, TypeAlias, TypeVar
 
-from replidict.errors import brief
+from replidict.text import brief
 from replidict.version import OLDEST
 
 MiB = 1024 * 1024

@@ -51,13 +51,14 @@ LAYERS = [
     ["security", "status"],
     ["fsm"],
     ["runtime"],
-    ["options"],
+    ["addresses", "options"],
     ["errors", "token_keys", "version"],
+    ["signals", "text"],
 ]
 """From top to bottom. A module imports from its own folder and from the layers below, but not from other
 folders in its layer."""
 
-BASE = {name for layer in LAYERS[-3:] for name in layer} | {"security", "status"}
+BASE = {name for layer in LAYERS[-4:] for name in layer} | {"security", "status"}
 """The layers that know nothing of dicts or nodes. Every folder above them may import them."""
 
 MAY_IMPORT = {
@@ -87,7 +88,7 @@ MAY_IMPORT = {
 """Folders that may not import everything below them, and what they may, besides themselves and `BASE`. In particular,
 the code that runs in a program without a node knows nothing of `node` or `raft`."""
 
-PURE = {"errors", "runtime.crc", "runtime.gil", "runtime.long_work", "version"}
+PURE = {"errors", "runtime.crc", "runtime.gil", "runtime.long_work", "signals", "text", "version"}
 """What the state machine may import from `BASE`..."""
 
 COMPUTES = {
@@ -105,7 +106,7 @@ EXTRAS = {
 }  # fmt: skip
 """The adapters, and the packages that are installed for each."""
 
-SERVE = "cli.main"
+SERVE = "cli.serve"
 """The only module of the command that may import `http`."""
 
 UPWARD = {("api.replicated_dict", "aio.async_dict")}
@@ -272,6 +273,7 @@ def test_contrib_uses_only_public_names() -> None:
     shared = "caching", "calls", "entries", "keys", "opened", "quota", "settings", "url_mistakes"
     helpers = {f"contrib.{name}" for name in shared}
     allowed = {"aio", "api.for_adapters", "errors", "runtime.paths", "runtime.systemd", "token_keys", *helpers}
+    allowed |= {"signals", "text"}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]
     assert len(adapters) > 1
     wrong = [
@@ -321,7 +323,7 @@ def test_no_import_of_the_benchmarks_is_circular() -> None:
     TopologicalSorter(by_folder).prepare()
 
 
-@pytest.mark.parametrize("module", ["replidict", "replidict.cli.main"])
+@pytest.mark.parametrize("module", ["replidict", "replidict.cli.main", "replidict.cli.serve"])
 def test_the_extra_is_extra(module: str) -> None:
     """The package and the command start without HTTP, the packages of `replidict[serve]`, and the adapters."""
     extra = ["replidict.http", "starlette", "uvicorn", "h11", "anyio", "prometheus_client", "cronsim"]

@@ -18,9 +18,9 @@ import truststore
 from cryptography.hazmat.primitives import serialization
 
 from replidict import ReplicatedDict
-from replidict.errors import ReplidictError, SecurityError
+from replidict.errors import SecurityError
 from replidict.node.lifecycle import node_runner
-from replidict.security import TLS, certificate_is_for, member_of, security_for, split_address
+from replidict.security import TLS, certificate_is_for, security_for
 from tests.support.clusters import free_addresses, wait_until
 from tests.support.wire import Certificates
 
@@ -236,36 +236,6 @@ def test_certificate_names(held: list[tuple[str, str]], host: str, names: tuple[
     names."""
     assert certificate_is_for({"subjectAltName": held}, host, names) is good
     assert not certificate_is_for({"subject": ((("commonName", host),),)}, host, names)
-
-
-@pytest.mark.parametrize(
-    ("address", "parts"),
-    [
-        ("10.0.0.1:7000", ("10.0.0.1", 7000)),
-        ("[::1]:65535", ("::1", 65535)),
-        ("db1.example:1", ("db1.example", 1)),
-        ("DB1.Example.:00001", ("db1.example", 1)),
-        ("[FD78:0:0::01]:1", ("fd78::1", 1)),
-        ("[::ffff:a00:1]:1", ("::ffff:10.0.0.1", 1)),
-    ],
-)
-def test_addresses(address: str, parts: tuple[str, int]) -> None:
-    """An address is a host and a port, with brackets around an IPv6 host. Different spellings give the same address, on
-    every Python version."""
-    assert split_address(address) == parts
-    assert split_address(member_of(address)) == parts
-
-
-@pytest.mark.parametrize(
-    "address",
-    ["", ":", "host", "host:", ":7000", "host:0", "host:65536", "host:x", "host:-1", "host: 7", "::1:7000", "[]:7000",
-     "ho st:7000", "host:0000070001", "host:\u0667", "0.0.0.0:7000", "[::]:7000", "0:7000", "0x0:7000",
-     "\uff10:7000", "a\nb:7000", "http://host:7000"],
-)  # fmt: skip
-def test_bad_addresses(address: str) -> None:
-    """An address that peers can't connect to is refused, and the error shows a correct one."""
-    with pytest.raises(ReplidictError, match=r"10\.0\.0\.1:9001"):
-        split_address(address)
 
 
 def test_the_trust_store_of_the_machine_gives_no_access(tmp_path, certificates, monkeypatch):

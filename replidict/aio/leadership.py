@@ -17,9 +17,10 @@ from replidict.aio.waiting import Driver, TaskWaiter
 from replidict.api.core import Unpicklable
 from replidict.api.leadership import WorkResult, failure_of, next_pause
 from replidict.api.locks import Held, acquire, is_held, release
-from replidict.errors import ClosedError, ReplidictError, brief
+from replidict.errors import ClosedError, ReplidictError
 from replidict.local_copy.locks import LockSpec
 from replidict.runtime.stop_signals import is_from_signal
+from replidict.text import brief
 
 logger = logging.getLogger(__name__)
 

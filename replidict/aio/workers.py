@@ -14,10 +14,10 @@ from replidict.aio.calls import ended, must_end
 from replidict.aio.handler_tasks import containing_exits, in_handler
 from replidict.aio.waiting import Driver, TaskWaiter
 from replidict.api.workers import SIGNAL_POLL, BaseWorker, JobSource, Slot, TimedCall, running_in
-from replidict.errors import brief
 from replidict.options import Seconds
 from replidict.runtime.cancellation import is_interrupted
 from replidict.runtime.stop_signals import on_stop_signal
+from replidict.text import brief
 
 
 class Worker(BaseWorker):

@@ -13,11 +13,10 @@ from typing_extensions import override
 
 from replidict.api.core import DictCore
 from replidict.api.views import contents
-from replidict.calls.arguments import warn_caller
+from replidict.calls.caller_warnings import warn_caller
 from replidict.calls.revert import Reverted, Reverting
 from replidict.client.local_link import LocalLink
 from replidict.client.network_link import NetworkLink
-from replidict.errors import brief, counted
 from replidict.fsm.values.codec import DEFAULT_CODEC, Codec, value_of
 from replidict.fsm.values.custom_codec import labelled
 from replidict.fsm.values.equality import canonical_key_of
@@ -29,6 +28,7 @@ from replidict.storage.archive.replay import Replay, best_state, check_when, rea
 from replidict.storage.archive.sources import Contents
 from replidict.storage.archive.urls import place_at
 from replidict.storage.schema import NUMBERS_PER_SECOND
+from replidict.text import brief, counted
 
 logger = Logger(__name__)
 

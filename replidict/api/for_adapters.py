@@ -21,14 +21,13 @@ from replidict.calls import quotas
 from replidict.calls.answers import asking
 from replidict.calls.arguments import prefixes_to_copy as prefixes_to_copy
 from replidict.calls.arguments import seconds_of as seconds_of
-from replidict.calls.arguments import warn_caller as warn_caller
+from replidict.calls.caller_warnings import warn_caller as warn_caller
 from replidict.calls.operations import Modifiers
 from replidict.calls.prefetch import BATCH_MAX as BATCH_MAX
 from replidict.calls.prefetch import Prefetched as Prefetched
 from replidict.calls.prefetch import Prefetcher as Prefetcher
 from replidict.calls.quotas import max_bytes_of as max_bytes_of
 from replidict.errors import ClosedError, EncodingError, HistoryLost, TooLarge
-from replidict.errors import printable as printable
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import Touch
 from replidict.fsm.access.rights import outermost as outermost
@@ -52,6 +51,7 @@ from replidict.runtime.operating_system import system_timeout as system_timeout
 from replidict.security import read_secret as read_secret
 from replidict.security import token_text as token_text
 from replidict.status import Quota
+from replidict.text import printable as printable
 from replidict.version import OLDEST
 
 ANNOUNCED_MAX = 1000

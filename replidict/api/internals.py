@@ -14,7 +14,6 @@ from replidict.api.replicated_dict import ReplicatedDict, SubDict
 from replidict.api.scheduling.records import decode_record, described, records_of
 from replidict.calls.usage import prepare_usage
 from replidict.calls.value_codec import Typing, ValueCodec
-from replidict.errors import brief
 from replidict.fsm.queues import JobRecord
 from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.local_copy.statistics import Recent
@@ -25,6 +24,7 @@ from replidict.node.lifecycle.node_runner import NodeRunner
 from replidict.node.sharing.attached_runner import AttachedRunner
 from replidict.options import NO_NETWORK, Options
 from replidict.status import Usage
+from replidict.text import brief
 
 
 def core_of(d: ReplicatedDict[K, V]) -> DictCore[K, V]:

@@ -8,13 +8,14 @@ from typing import Any, Self
 from replidict.api.core import DictCore, Unpicklable
 from replidict.calls.arguments import ttl_of
 from replidict.calls.operations import PLAIN, Modifiers
-from replidict.errors import NotCommitted, brief, raise_copy, waits_for_itself
+from replidict.errors import NotCommitted, raise_copy, waits_for_itself
 from replidict.local_copy.calls import local_cause, rounded
 from replidict.local_copy.leases import HeldLease, milliseconds
 from replidict.local_copy.proposals import result_of
 from replidict.local_copy.waiting import Pending, Steps, Waiter, run
 from replidict.options import Seconds
 from replidict.runtime.threads import in_node_thread
+from replidict.text import brief
 
 
 class BaseLease(Unpicklable):

@@ -21,7 +21,7 @@ from weakref import WeakKeyDictionary
 from replidict.api.core import DictCore, Unpicklable
 from replidict.api.watch import BaseWatch, Change, Event, Watch
 from replidict.calls.arguments import check_has_run, seconds_of
-from replidict.errors import DecodingError, ReplidictError, brief
+from replidict.errors import DecodingError, ReplidictError
 from replidict.local_copy.waiting import Steps, ThreadWaiter
 from replidict.options import Seconds
 from replidict.runtime.fork_hooks import (
@@ -31,6 +31,7 @@ from replidict.runtime.fork_hooks import (
     workers_will_be_forked,
 )
 from replidict.runtime.threads import in_node_thread
+from replidict.text import brief
 
 logger = logging.getLogger(__name__)
 

@@ -18,9 +18,6 @@ from replidict.errors import (
     OutcomeUnknown,
     ReplidictError,
     StorageError,
-    brief,
-    counted,
-    reraise_signal,
     waits_for_itself,
 )
 from replidict.fsm import commands as cmd
@@ -35,7 +32,9 @@ from replidict.options import Seconds
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import SECONDS_MAX
 from replidict.runtime.threads import in_node_thread
+from replidict.signals import reraise_signal
 from replidict.status import LockInfo
+from replidict.text import brief, counted
 
 logger = Logger(__name__)
 

@@ -23,17 +23,7 @@ from replidict.calls.arguments import number_of, seconds_of, text_of, ttl_of
 from replidict.calls.entries import STATES, check_state
 from replidict.calls.job_errors import error_text
 from replidict.calls.queues import change_job, check_priority, destroy, ensure_stream_or_queue
-from replidict.errors import (
-    DecodingError,
-    DictFull,
-    LeaseLost,
-    LockLost,
-    NotCommitted,
-    OutcomeUnknown,
-    ReplidictError,
-    brief,
-    from_signal,
-)
+from replidict.errors import DecodingError, DictFull, LeaseLost, LockLost, NotCommitted, OutcomeUnknown, ReplidictError
 from replidict.fsm import commands as cmd
 from replidict.fsm.queues import ERROR_MAX, JobState, key_of
 from replidict.fsm.queues import GIVEN_BACK as NO_REASON
@@ -57,6 +47,8 @@ from replidict.local_copy.waiting import Pending, Steps, Waiter
 from replidict.messages.queries import CountJobs, Jobs, pack_text
 from replidict.options import Seconds, as_seconds
 from replidict.runtime.logging_thread import Logger
+from replidict.signals import from_signal
+from replidict.text import brief
 
 logger = Logger(__name__)
 

@@ -31,7 +31,6 @@ from replidict.errors import (
     OutcomeUnknown,
     ReplidictError,
     StorageError,
-    brief,
     raise_copy,
     waits_for_itself,
 )
@@ -47,6 +46,7 @@ from replidict.local_copy.watch_history import Cursor, Interest
 from replidict.options import Seconds
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import in_node_thread
+from replidict.text import brief
 
 logger = Logger(__name__)
 

@@ -13,13 +13,14 @@ from replidict.api.core import DictCore, Unpicklable
 from replidict.api.scheduling.due_times import DueTimes
 from replidict.api.scheduling.loop import ScheduleLoop
 from replidict.api.scheduling.records import FOLDER
-from replidict.calls.arguments import check_has_run, check_plain, check_takes, text_of, warn_caller
+from replidict.calls.arguments import check_has_run, check_plain, check_takes, text_of
+from replidict.calls.caller_warnings import warn_caller
 from replidict.calls.queues import check_priority
-from replidict.errors import brief
 from replidict.fsm import commands as cmd
 from replidict.local_copy.waiting import Steps, ThreadWaiter, Waiter
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import Latch, in_node_thread
+from replidict.text import brief
 
 logger = Logger(__name__)
 

@@ -16,7 +16,7 @@ from replidict.api.watch import BlockingIterator, Reader, wait_for_node
 from replidict.calls.arguments import number_of, text_of
 from replidict.calls.entries import entries_of, last_of, length_of, series_of
 from replidict.calls.queues import destroy, ensure_stream_or_queue
-from replidict.errors import HistoryLost, brief
+from replidict.errors import HistoryLost
 from replidict.fsm import commands as cmd
 from replidict.fsm.outcomes import Item
 from replidict.fsm.queues import DIGITS, LOST_AT_MOST, Series, key_of, number_in
@@ -30,6 +30,7 @@ from replidict.messages.queries import CountEntries, ReadEntries
 from replidict.options import Seconds
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.threads import in_node_thread
+from replidict.text import brief
 
 
 class Entry(NamedTuple, Generic[V]):

@@ -17,18 +17,20 @@ from typing import Any, Self
 from replidict.api.core import DictCore
 from replidict.api.edit import is_in_edit
 from replidict.api.transaction import Transaction, TransactionState, conflict, is_in_body, named, running_body
-from replidict.calls.arguments import warn_caller
+from replidict.calls.caller_warnings import warn_caller
 from replidict.calls.read_set import Changed
 from replidict.calls.remote_read_set import Answers, Unanswered
 from replidict.calls.turns import Turns
 from replidict.calls.writeback import Assignments
-from replidict.errors import TransactionConflict, brief, from_signal
+from replidict.errors import TransactionConflict
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import decode_key
 from replidict.local_copy.calls import NOTHING, Prepared, rounded
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.waiting import ANSWER_TIME, Steps, Waiter, on_write
 from replidict.runtime.threads import in_node_thread
+from replidict.signals import from_signal
+from replidict.text import brief
 
 FIRST_PAUSE = 0.001
 """The maximum random backoff before the first retry, in seconds. It doubles with each retry, up to `LONGEST_PAUSE`."""

@@ -8,9 +8,10 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from typing_extensions import override
 
-from replidict.errors import DecodingError, brief
+from replidict.errors import DecodingError
 from replidict.fsm.outcomes import Item
 from replidict.local_copy.dict_copy import DictCopy
+from replidict.text import brief
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -49,8 +49,6 @@ from replidict.errors import (
     NotCommitted,
     ReplidictError,
     SecurityError,
-    brief,
-    counted,
 )
 from replidict.fsm.access.rights import Touch
 from replidict.fsm.queues import OUT_OF_TIME
@@ -64,6 +62,7 @@ from replidict.runtime.cancellation import is_interrupted
 from replidict.runtime.logging_thread import INTERVAL, Logger
 from replidict.runtime.stop_signals import StopRequests, is_from_signal, on_stop_signal
 from replidict.runtime.threads import Latch, await_exit, clock, in_node_thread
+from replidict.text import brief, counted
 
 logger = Logger(__name__)
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from replidict.calls.entries import counts_of, entries_of, jobs_of, last_of, length_of
-from replidict.errors import NotCommitted, ReadTimeout, reraise_signal
+from replidict.errors import NotCommitted, ReadTimeout
 from replidict.fsm import commands as cmd
 from replidict.fsm.outcomes import Item
 from replidict.fsm.queues import JobRecord, key_of
@@ -25,6 +25,7 @@ from replidict.local_copy.waiting import Steps, Waiter
 from replidict.messages import queries as q
 from replidict.messages.effects import Answer, Row
 from replidict.runtime.threads import in_node_thread
+from replidict.signals import reraise_signal
 
 
 def asking(waiter: Waiter, query: q.Query, seconds: float, linearizable: bool = False) -> Steps[Answer]:

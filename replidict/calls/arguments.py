@@ -3,49 +3,28 @@
 from __future__ import annotations
 
 import inspect
-import linecache
-import math
 import re
-import sys
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping
 from functools import wraps
-from itertools import chain, islice
+from itertools import islice
 from math import inf
 from pathlib import Path
-from types import CoroutineType, FrameType, GeneratorType
+from types import CoroutineType, GeneratorType
 from typing import Any, ParamSpec
 
-from replidict.errors import EncodingError, SecurityError, TooLarge, ValueTooLarge, brief, reraise_signal
+from replidict.addresses import checked_address, is_loopback, is_same, split_address
+from replidict.calls.caller_warnings import warn_caller
+from replidict.errors import SecurityError
 from replidict.fsm.access.rights import outermost
-from replidict.fsm.access.work import weight_of
-from replidict.fsm.values.codec import (
-    DEFAULT_CODEC,
-    Codec,
-    FaithfulCodec,
-    Oversized,
-    encode,
-    encode_all,
-    encode_key,
-    without_label,
-)
-from replidict.fsm.values.equality import find_key
+from replidict.fsm.values.codec import without_label
 from replidict.messages.discovery_messages import ADDRESSES_MAX
 from replidict.options import NO_NETWORK, VOTER_COUNT, Options, Seconds, as_seconds
 from replidict.runtime.operating_system import SECONDS_MAX
 from replidict.runtime.paths import MOVE_DATA, warn_of_remote_directory
-from replidict.security import (
-    TLS,
-    Secret,
-    Security,
-    Strings,
-    checked_address,
-    is_loopback,
-    is_same,
-    security_for,
-    split_address,
-)
+from replidict.security import TLS, Secret, Security, Strings, security_for
+from replidict.signals import reraise_signal
+from replidict.text import brief
 
 # -- argument checks --------------------------------------------------------------------------------------------------
 #
@@ -300,86 +279,6 @@ def seconds_of(value: Seconds, name: str) -> float:
     return value
 
 
-def encoded_key(key: object, options: Options) -> bytes:
-    """Encode a key. Raises `EncodingError` if it can't be a key or is too long."""
-    data = encode_key(key)
-    return data if len(data) <= options.max_key_bytes else _short_enough(data, options)
-
-
-def found_key(key: object, options: Options) -> bytes | None:
-    """Encode a key that is to be looked up (see `find_key`). Returns None if the dict can't contain an equal key.
-
-    Raises `EncodingError` if the key is too long or not hashable.
-    """
-    try:
-        data = find_key(key)
-    except TypeError:
-        return encoded_key(key, options)  # raises the usual error
-    return None if data is None else _short_enough(data, options)
-
-
-def _short_enough(data: bytes, options: Options) -> bytes:
-    if len(data) > options.max_key_bytes:
-        raise TooLarge(
-            f"a key of {len(data)} bytes, encoded, is longer than Options(max_key_bytes={options.max_key_bytes})"
-        )
-    return data
-
-
-MEASURED_EXCESS = 1024 * 1024
-"""A value that exceeds the limit by more bytes than this is not encoded in full, only to report its size."""
-
-
-def encoded_value(value: object, codec: Codec, options: Options) -> bytes:
-    """Encode a value. Raises `EncodingError` if it can't be stored or is too large."""
-    max_bytes = options.max_value_bytes
-    try:
-        data = encode(value, max_bytes + MEASURED_EXCESS) if codec is DEFAULT_CODEC else codec.encode(value)
-    except Oversized as error:
-        raise _too_large(f"at least {error.least_bytes}", max_bytes) from None
-    if len(data) > max_bytes and (size := len(without_label(data))) > max_bytes:
-        raise _too_large(str(size), max_bytes)
-    return data
-
-
-def _too_large(size: str, max_bytes: int) -> ValueTooLarge:
-    return ValueTooLarge(
-        f"a value of {size} bytes, encoded, is larger than Options(max_value_bytes={max_bytes}): split it, or store it "
-        "elsewhere"
-    )
-
-
-def encoded_pairs(pairs: Iterable[tuple[Any, Any]], codec: Codec, options: Options) -> list[tuple[bytes, bytes]]:
-    """Encode many keys and values. If one of them can't be encoded, the `EncodingError` names the key."""
-    pair_list = [(key, value) for key, value in pairs]
-    keys = [key for key, _ in pair_list]
-    if isinstance(codec, FaithfulCodec) and {str}.issuperset(map(type, keys)):  # fast path: all keys are str
-        with suppress(EncodingError, Oversized):  # the loop below raises it again, and names the key
-            encoded_keys = encode_all(keys)
-            encoded_values = encode_all([value for _, value in pair_list], options.max_value_bytes)
-            longest_key = max(map(len, encoded_keys), default=0)
-            largest_value = max(map(len, encoded_values), default=0)
-            if longest_key <= options.max_key_bytes and largest_value <= options.max_value_bytes:
-                return list(zip(encoded_keys, encoded_values, strict=True))
-    encoded = []
-    for key, value in pair_list:
-        try:
-            encoded.append((encoded_key(key, options), encoded_value(value, codec, options)))
-        except EncodingError as error:
-            raise at_key(key, error) from error
-    return encoded
-
-
-def reworded(error: Exception, text: str) -> EncodingError:
-    """Return an `EncodingError` with this message. If `error` is about a size limit, the result has the same class."""
-    return type(error)(text) if isinstance(error, TooLarge) else EncodingError(text)
-
-
-def at_key(key: object, error: EncodingError) -> EncodingError:
-    """Return a new error whose message also names the key that caused it, for calls with many keys."""
-    return reworded(error, f"{brief(key)}: {error}")
-
-
 def keys_of(keys: Any, single: str = "delete") -> list[Any]:
     """Return the keys of a call, as a list. Raises `TypeError` for a str or bytes, because each of its characters
     would be treated as a key. `single` is the method for one key."""
@@ -421,99 +320,6 @@ def number_of(value: object, name: str, what: str, below: int = 2**63) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < below:
         raise ValueError(f"{name}={brief(value)}: must be {what}")
     return int(value)
-
-
-def in_commands(
-    encoded: list[tuple[bytes, bytes]], max_bytes: int, overhead: int, max_weight: float = math.inf
-) -> Iterator[tuple[list[tuple[bytes, bytes]], int]]:
-    """Split encoded entries into groups, one for each command, and yield each group with its size in bytes.
-
-    A group has at most `max_bytes` bytes, counting `overhead` extra bytes per entry, and the `weight_of` its keys adds
-    up to at most `max_weight`. An entry that exceeds a limit by itself gets a group of its own.
-    """
-    start = 0
-    size = sum(map(len, chain.from_iterable(encoded))) + overhead * len(encoded)
-    if size <= min(max_bytes, max_weight):  # no key weighs more than its bytes
-        yield encoded, size
-        return
-    size = 0
-    total_weight = 0
-    for end, (key, value) in enumerate(encoded):
-        entry_bytes = len(key) + len(value) + overhead
-        weight = weight_of(key)
-        if end > start and (size + entry_bytes > max_bytes or total_weight + weight > max_weight):
-            yield encoded[start:end], size
-            start = end
-            size = 0
-            total_weight = 0
-        size += entry_bytes
-        total_weight += weight
-    yield encoded[start:], size
-
-
-_CREDENTIALS = re.compile(r"""://\S*[?@]|\b(secret|token)["']?\s*[=:]""")
-
-
-def warn_caller(text: str, category: type[Warning] = UserWarning) -> None:
-    """Issue a warning that points at the program's line, however deep the call is. Python prints the source of that
-    line. So if the line may contain credentials, only its file and number are given, in the text."""
-    frame = sys._getframe()
-    level = 1
-    while frame.f_back and is_library(frame):
-        frame = frame.f_back
-        level += 1
-    file = frame.f_code.co_filename
-    if _CREDENTIALS.search(linecache.getline(file, frame.f_lineno or 0)):
-        text = f"{text} ({file}, line {frame.f_lineno})"
-        level = 1
-    warnings.warn(text, category, stacklevel=level)
-
-
-def program_frame() -> FrameType:
-    """Return the innermost frame of the program."""
-    frame = sys._getframe()
-    while frame.f_back and is_library(frame):
-        frame = frame.f_back
-    return frame
-
-
-def is_called_by_program() -> bool:
-    """Whether the program has made the current call itself, and not through an adapter or the command."""
-    frame = sys._getframe()
-    while frame.f_back and frame.f_globals.get("__name__", "").startswith(_INTERFACE):
-        frame = frame.f_back
-    return not is_library(frame)
-
-
-_INTERFACE = ("replidict.api.", "replidict.aio.", "replidict.calls.", "replidict.local_copy.waiting", "contextlib")
-
-
-def is_library(frame: FrameType) -> bool:
-    """Whether a frame belongs to this package, or to a part of the standard library through which it is called."""
-    return str(frame.f_globals.get("__name__")).partition(".")[0] in ("replidict", "contextlib", "collections")
-
-
-class Warned(set[object]):
-    """The subjects that a dict and its views have already warned of. Its attributes hold what further warnings need."""
-
-    __slots__ = ("bare_prefixes", "changing_statements", "reads_to_check", "updates")  # for the speed of first reads
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.reads_to_check = 100_000
-        """How many more reads are checked for lost changes (see `lost_changes`)."""
-        self.changing_statements: dict[object, str] = {}
-        """The statements that have lost a change, each with its first key."""
-        self.updates: dict[object, tuple[object, int]] = {}
-        """The statements like `d[key] += 1` that are running, each with its key and the revision that it has read."""
-        self.bare_prefixes: set[str] = set()
-        """The first few prefixes of sub-dicts that have no separator at all."""
-
-    def once(self, subject: object, text: str) -> None:
-        """Warn, unless that has been done for this subject. If warnings are errors, every call raises."""
-        if subject not in self:
-            warn_caller(text)
-            self.add(subject)
 
 
 def warn_of_options(named: Mapping[str, Any]) -> None:

@@ -8,12 +8,13 @@ from collections.abc import Callable
 
 from replidict.calls.remote_read_set import Answers, Unanswered
 from replidict.calls.token_answers import check_query
-from replidict.errors import ReadTimeout, ReplidictError, brief
+from replidict.errors import ReadTimeout, ReplidictError
 from replidict.fsm.values.codec import decode_key
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.waiting import Returned, Steps, Waiter
 from replidict.messages import queries
 from replidict.messages.effects import Answer
+from replidict.text import brief
 
 
 class _Reading(threading.local):

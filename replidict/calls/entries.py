@@ -9,13 +9,14 @@ import copy as copying
 import heapq
 from typing import get_args
 
-from replidict.errors import ReplidictError, brief
+from replidict.errors import ReplidictError
 from replidict.fsm.outcomes import Item
 from replidict.fsm.queues import JobRecord, JobState, OtherEntries, Series, key_of, number_in
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.key_ranges import PAUSES, count_entries, pairs_in_order
 from replidict.runtime.gil import pause
 from replidict.runtime.threads import in_node_thread
+from replidict.text import brief
 
 STATES: tuple[JobState, ...] = get_args(JobState)
 

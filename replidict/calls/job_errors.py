@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from replidict.errors import ReplidictError, reraise_signal
+from replidict.errors import ReplidictError
 from replidict.fsm.queues import ERROR_MAX
+from replidict.signals import reraise_signal
 
 SHOWN_MAX = 8
 """How many exceptions a text names."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from replidict.calls.answers import asking, before_write
-from replidict.errors import NotCommitted, OutcomeUnknown, ReadTimeout, StorageError, brief
+from replidict.errors import NotCommitted, OutcomeUnknown, ReadTimeout, StorageError
 from replidict.fsm import commands as cmd
 from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.fsm.queues import PRIORITY_MAX, key_of, number_in
@@ -11,6 +11,7 @@ from replidict.fsm.values.codec import decode_key, encode_key
 from replidict.local_copy.calls import FIELD_OVERHEAD, Prepared, why_unanswered
 from replidict.local_copy.waiting import Steps, Waiter
 from replidict.messages.queries import Find, Pairs, ReadEntries, pack_text
+from replidict.text import brief
 
 
 def ensure_stream_or_queue(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[None]:

@@ -6,8 +6,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from replidict.calls.answers import asking
-from replidict.calls.arguments import text_of, warn_caller
-from replidict.errors import NotCommitted, ReadTimeout, ReplidictError, brief
+from replidict.calls.arguments import text_of
+from replidict.calls.caller_warnings import warn_caller
+from replidict.errors import NotCommitted, ReadTimeout, ReplidictError
 from replidict.fsm import commands as cmd
 from replidict.local_copy.calls import Prepared
 from replidict.local_copy.waiting import Steps, Waiter
@@ -15,6 +16,7 @@ from replidict.messages.queries import Quotas, pack_text
 from replidict.options import parse_size
 from replidict.runtime.logging_thread import Logger
 from replidict.status import Quota
+from replidict.text import brief
 
 logger = Logger(__name__)
 

@@ -19,7 +19,7 @@ from typing_extensions import override
 
 from replidict.calls.keyspace import Keyspace
 from replidict.calls.read_set import Changed, ReadSet, is_storable
-from replidict.errors import ReplidictError, counted
+from replidict.errors import ReplidictError
 from replidict.fsm.access.rights import Touch
 from replidict.fsm.key_range import KeyRange
 from replidict.fsm.outcomes import Item
@@ -29,6 +29,7 @@ from replidict.local_copy.key_ranges import within_a_step
 from replidict.local_copy.waiting import Steps, Waiter
 from replidict.messages.effects import Answer
 from replidict.messages.queries import Expected, Find, Query, encode_query
+from replidict.text import counted
 
 FEW = 64
 """Up to this many earlier reads are sent along with each query, so that the node checks them."""

@@ -26,7 +26,7 @@ from replidict.calls.answers import asking
 from replidict.calls.keyspace import Keyspace
 from replidict.calls.operations import CHECKED_BYTES, EXPIRING_BYTES, Modifiers
 from replidict.calls.queues import ensure_stream_or_queue
-from replidict.errors import DictFull, ReplidictError, brief, counted
+from replidict.errors import DictFull, ReplidictError
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import Touch
 from replidict.fsm.access.work import weight_of
@@ -44,6 +44,7 @@ from replidict.messages.queries import Count, Find, Pairs, pack_text
 from replidict.runtime.cancellation import give_up_if_cancelled
 from replidict.runtime.logging_thread import Logger
 from replidict.status import Quota
+from replidict.text import brief, counted
 
 logger = Logger(__name__)
 

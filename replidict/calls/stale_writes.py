@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from replidict.calls.arguments import is_called_by_program
+from replidict.calls.caller_warnings import is_called_by_program
 from replidict.calls.keyspace import Keyspace
-from replidict.errors import NotCommitted, ReadTimeout, TransactionConflict, brief
+from replidict.errors import NotCommitted, ReadTimeout, TransactionConflict
 from replidict.fsm.outcomes import Item
 from replidict.fsm.values.codec import decode_key
 from replidict.fsm.values.equality import canonical_key
@@ -21,6 +21,7 @@ from replidict.local_copy.unconfirmed_reads import UnconfirmedReads
 from replidict.local_copy.waiting import ANSWER_TIME, Steps, Waiter
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import in_node_thread
+from replidict.text import brief
 
 logger = Logger(__name__)
 

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from types import EllipsisType
 
 from replidict.calls.answers import asking
-from replidict.calls.arguments import text_of, ttl_of, warn_caller
-from replidict.errors import brief
+from replidict.calls.arguments import text_of, ttl_of
+from replidict.calls.caller_warnings import warn_caller
 from replidict.fsm import commands as cmd
 from replidict.local_copy.calls import Prepared
 from replidict.local_copy.leases import milliseconds
@@ -15,6 +15,7 @@ from replidict.local_copy.waiting import Steps, Waiter
 from replidict.messages.queries import Tokens
 from replidict.options import Seconds
 from replidict.status import TokenInfo
+from replidict.text import brief
 from replidict.token_keys import PREFIX, new_token, parse_token
 
 PREFIXES_MAX = 1000

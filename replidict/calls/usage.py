@@ -7,12 +7,12 @@ from collections.abc import Callable
 from replidict.calls.answers import answer_to
 from replidict.calls.arguments import seconds_of
 from replidict.calls.keyspace import Keyspace
-from replidict.errors import brief
 from replidict.local_copy.usage import groups_in
 from replidict.local_copy.waiting import Steps, Waiter
 from replidict.messages.queries import SumUsage, pack_text
 from replidict.options import Seconds
 from replidict.status import Usage
+from replidict.text import brief
 
 FEW_KEYS = 1000
 """Up to this many keys are few enough to be counted on an event loop."""

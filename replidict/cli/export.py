@@ -24,11 +24,11 @@ from replidict.cli.literals import hint_at_prefix, utf8
 from replidict.cli.options import PATH, with_client
 from replidict.cli.output import Failure, is_terminal, progress
 from replidict.client.rpc import Client
-from replidict.errors import counted, printable
 from replidict.messages import client_messages as msg
 from replidict.runtime.paths import warn_of_remote_file
 from replidict.runtime.stop_signals import exiting_on_signals
 from replidict.runtime.threads import clock
+from replidict.text import counted, printable
 
 PIPE_TIMEOUT = 3.0
 """How long `write` may block on a full pipe, in seconds. Must be under ten seconds, because after that long a node

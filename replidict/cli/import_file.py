@@ -39,21 +39,13 @@ from replidict.cli.output import (
 )
 from replidict.cli.quota import reporting_evictions
 from replidict.client.rpc import Client
-from replidict.errors import (
-    DictFull,
-    DiskFull,
-    EncodingError,
-    OutcomeUnknown,
-    ReplidictError,
-    brief,
-    counted,
-    printable,
-)
+from replidict.errors import DictFull, DiskFull, EncodingError, OutcomeUnknown, ReplidictError
 from replidict.fsm.access.work import weight_of
 from replidict.fsm.queues import is_numbered
 from replidict.fsm.values.codec import decode, encode_key
 from replidict.fsm.values.equality import canonical_key
 from replidict.messages import client_messages as msg
+from replidict.text import brief, counted, printable
 
 ROWS = 1000
 """How many entries to check between two updates of the progress bar."""

@@ -21,11 +21,12 @@ from replidict.cli.options import (
 )
 from replidict.cli.output import Failure, print_json, print_result, print_table, shortened
 from replidict.client.rpc import Client
-from replidict.errors import EncodingError, brief
+from replidict.errors import EncodingError
 from replidict.fsm.queues import DIGITS, JobState
 from replidict.fsm.values.codec import LABEL, decode
 from replidict.messages import client_messages as msg
 from replidict.messages.peer_messages import NUMBER_MAX
+from replidict.text import brief
 
 PREFIX_MAX = 1000
 """How many characters the prefix of a queue may have."""

@@ -27,12 +27,13 @@ from replidict.cli.literals import (
 from replidict.cli.options import Seconds, as_json_option, nodes_of, unknown_if_interrupted, with_client, with_connector
 from replidict.cli.output import Failure, is_terminal, print_json, print_result
 from replidict.client.rpc import Asks, Client, UnreachableError, follow
-from replidict.errors import EncodingError, ReplidictError, brief, counted
+from replidict.errors import EncodingError, ReplidictError
 from replidict.fsm.values.codec import decode, decode_key, encode, encode_key, value_of
 from replidict.messages import client_messages as msg
 from replidict.messages.client_messages import EncodedEvent
 from replidict.messages.peer_messages import NUMBER_MAX
 from replidict.options import MiB
+from replidict.text import brief, counted
 
 # -- keys -------------------------------------------------------------------------------------------------------------
 #

@@ -39,12 +39,10 @@ from replidict.cli.formats.input_limits import (
     long_ints,
 )
 from replidict.cli.output import Failure, shortened
-from replidict.errors import (
-    brief,
-)
-from replidict.fsm.values.codec import Json, literal, to_json
 from replidict.fsm.values.decoding import MAX_DEPTH
+from replidict.fsm.values.printing import Json, literal, to_json
 from replidict.options import MiB
+from replidict.text import brief
 
 
 def utf8(text: str) -> str:

@@ -11,9 +11,11 @@ from replidict.cli.output import (
     shortened,
     size,
 )
-from replidict.errors import EncodingError, noun_for
+from replidict.errors import EncodingError
 from replidict.fsm import commands as cmd
-from replidict.fsm.values.codec import DEFAULT_CODEC, decode_key, literal
+from replidict.fsm.values.codec import DEFAULT_CODEC, decode_key
+from replidict.fsm.values.printing import literal
+from replidict.text import noun_for
 
 T = TypeVar("T")
 

@@ -17,14 +17,16 @@ import click
 from click.core import ParameterSource
 from typing_extensions import override
 
+from replidict.addresses import is_loopback, member_of, split_address
 from replidict.cli.output import Failure, require_stdout
 from replidict.client.rpc import Client, first_current
-from replidict.errors import OutcomeUnknown, ReplidictError, printable
+from replidict.errors import OutcomeUnknown, ReplidictError
 from replidict.messages import client_messages as msg
 from replidict.messages.client_messages import TIMEOUT_MAX
 from replidict.options import OPTION_TYPES, parse_duration, parse_size, warn_of_missing_unit
 from replidict.runtime.paths import expand_home
-from replidict.security import TLS, Secret, is_loopback, member_of, read_secret, security_for, split_address, token_text
+from replidict.security import TLS, Secret, read_secret, security_for, token_text
+from replidict.text import printable
 from replidict.token_keys import PREFIX, parse_token
 
 if TYPE_CHECKING:

@@ -29,10 +29,9 @@ from replidict.errors import (
     ReplidictError,
     SecurityError,
     StorageError,
-    counted,
-    noun_for,
 )
-from replidict.fsm.values.codec import to_json
+from replidict.fsm.values.printing import to_json
+from replidict.text import counted, noun_for
 
 # -- exit status ------------------------------------------------------------------------------------------------------
 #

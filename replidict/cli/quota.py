@@ -16,8 +16,8 @@ from replidict.cli.literals import shown, utf8
 from replidict.cli.lock import connect_without_copy
 from replidict.cli.options import Protection, as_json_option, bytes_of, node_options, nodes_of
 from replidict.cli.output import Failure, print_json, print_table, size
-from replidict.errors import brief
 from replidict.status import Quota
+from replidict.text import brief
 
 LACKS_UNIT_BELOW = 10_000
 """A smaller size without a unit is taken for a mistake if it would evict nine tenths of the data."""

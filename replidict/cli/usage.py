@@ -16,9 +16,10 @@ from replidict.cli.lock import connect_without_copy
 from replidict.cli.options import Protection, as_json_option, node_options, nodes_of, with_connector
 from replidict.cli.output import Failure, print_json, print_table, shortened, size
 from replidict.client.rpc import Client, UnreachableError
-from replidict.errors import AccessDenied, ReplidictError, counted, printable
+from replidict.errors import AccessDenied, ReplidictError
 from replidict.messages import client_messages as msg
 from replidict.status import ProgramInfo, Quota, Usage, busiest_first
+from replidict.text import counted, printable
 
 ROWS_MAX = 40
 """How many prefixes the table has. With more, the largest would scroll off the screen."""

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from typing_extensions import override
 
+from replidict.addresses import is_same
 from replidict.client.admin import RemoteAdmin
 from replidict.client.network_link import NetworkLink
 from replidict.client.node_search import RETRY_PAUSE
@@ -25,7 +26,7 @@ from replidict.options import Options
 from replidict.runtime.fork_hooks import workers_will_be_forked
 from replidict.runtime.poller import Poller, make_poller
 from replidict.runtime.threads import clock, in_node_thread
-from replidict.security import Security, is_same
+from replidict.security import Security
 from replidict.storage.backup import Backup, make_backup
 from replidict.storage.snapshot import Snapshot, check
 from replidict.transport.process_connections import TcpDialer

@@ -25,7 +25,7 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from replidict.errors import ReplidictError, StorageError, printable
+from replidict.errors import ReplidictError, StorageError
 from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy.leases import HeldLeases
 from replidict.local_copy.proposals import Proposals
@@ -36,6 +36,7 @@ from replidict.runtime.poller import Poller
 from replidict.runtime.threads import Latch
 from replidict.runtime.watchdog import Stuck
 from replidict.status import Status
+from replidict.text import printable
 from replidict.transport.framing import FrameConnection, WireError
 from replidict.version import LEVEL, level_too_low, version_with
 

@@ -12,12 +12,13 @@ from typing_extensions import override
 from replidict.client.link import NodeLink
 from replidict.client.partial_copy import PartialCopy
 from replidict.client.remote_copy import RemoteCopy
-from replidict.errors import ReplidictError, reraise_signal
+from replidict.errors import ReplidictError
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import Codec
 from replidict.local_copy.runner import ThreadRunner
 from replidict.options import Options
 from replidict.runtime.threads import clock, in_node_thread
+from replidict.signals import reraise_signal
 from replidict.status import Status
 
 FIRST_REPORT = 1.0

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Concatenate, NamedTuple, NoReturn, ParamSpec, Protocol, Self, TypeVar, cast
 
 from replidict import errors
+from replidict.addresses import is_loopback, split_address
 from replidict.errors import (
     AccessDenied,
     ClosedError,
@@ -22,8 +23,6 @@ from replidict.errors import (
     ReadTimeout,
     ReplidictError,
     SecurityError,
-    from_signal,
-    reraise_signal,
 )
 from replidict.fsm.values.codec import encode_key
 from replidict.messages import client_messages as msg
@@ -35,7 +34,8 @@ from replidict.runtime.cancellation import interruptible
 from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.operating_system import sync, system_timeout
 from replidict.runtime.threads import CallInThread, clock
-from replidict.security import Security, is_loopback, split_address
+from replidict.security import Security
+from replidict.signals import from_signal, reraise_signal
 from replidict.storage.atomic_files import private
 from replidict.storage.disk_space import RESERVE, spare_reserve
 from replidict.transport import unix

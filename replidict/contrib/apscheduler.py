@@ -65,7 +65,7 @@ from replidict.contrib.calls import ErrorsWithoutKeys
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import must_reconnect, open_dict
 from replidict.contrib.settings import dict_and_settings, pickle_of, with_files
-from replidict.errors import reraise_signal
+from replidict.signals import reraise_signal
 
 TRIGGERS: dict[str, type[BaseTrigger]] = {
     "date": DateTrigger,

@@ -46,7 +46,7 @@ from replidict.api.for_adapters import SECONDS_MAX
 from replidict.contrib.keys import digest
 from replidict.contrib.opened import must_reconnect, open_dict
 from replidict.contrib.settings import argument_of, overridden, parse_url
-from replidict.errors import reraise_signal
+from replidict.signals import reraise_signal
 
 GROUPS = "tooz/groups/"
 """The prefix of the keys of groups."""

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 import msgspec
 from typing_extensions import override
 
-from replidict.errors import StorageError, reraise_signal
+from replidict.errors import StorageError
 from replidict.fsm.access import touches
 from replidict.fsm.access.rights import Touch
 from replidict.fsm.access.traits import Traits
@@ -29,6 +29,7 @@ from replidict.fsm.access.work import BATCH_WORK, PLAIN_WORK, SCAN_WORK, count_k
 from replidict.fsm.autopilot_state import AutopilotState
 from replidict.fsm.key_range import KeyRange
 from replidict.runtime.long_work import with_keep_alive
+from replidict.signals import reraise_signal
 
 
 class _Operation(msgspec.Struct, frozen=True, array_like=True):

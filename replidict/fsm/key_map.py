@@ -25,7 +25,7 @@ from typing import Any, Literal, Protocol, TypeAlias
 
 from typing_extensions import override
 
-from replidict.errors import EncodingError, brief, reraise_signal
+from replidict.errors import EncodingError
 from replidict.fsm.coordination import CoordinationState
 from replidict.fsm.digest import StateDigest
 from replidict.fsm.key_index import ADVANCE_AT_ONCE, INDEX_COST, MAX_QUEUED, KeyIndex
@@ -47,6 +47,8 @@ from replidict.fsm.size.weights import weights_at
 from replidict.fsm.values.equality import canonical_key, canonical_key_of, canonical_keys, key_at
 from replidict.runtime.gil import HAS_GIL, pause, yield_gil
 from replidict.runtime.long_work import free, with_keep_alive
+from replidict.signals import reraise_signal
+from replidict.text import brief
 
 PART = 1000
 """How many keys are read or freed at a time. Other threads can take the GIL in between."""

@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from replidict.errors import AccessDenied, DictFull, LeaseLost, StorageError, reraise_signal
+from replidict.errors import AccessDenied, DictFull, LeaseLost, StorageError
 from replidict.fsm import commands as cmd
 from replidict.fsm import outcomes, queue_operations, term_ids
 from replidict.fsm.access import guard
@@ -55,6 +55,7 @@ from replidict.fsm.values.codec import Codec, FaithfulCodec, is_portable
 from replidict.fsm.values.custom_codec import LABEL_LEVEL
 from replidict.fsm.values.equality import Malformed, canonical_key, canonical_keys, equal
 from replidict.runtime.long_work import keep_alive, with_keep_alive
+from replidict.signals import reraise_signal
 from replidict.version import LEVEL
 
 _LEVEL_BYTES = msgspec.msgpack.encode

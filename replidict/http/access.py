@@ -31,10 +31,11 @@ from starlette.requests import Request
 from starlette.routing import Match
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from replidict.addresses import is_loopback
 from replidict.aio.async_dict import find_token
 from replidict.api.internals import acting_for, core_of
 from replidict.api.replicated_dict import ReplicatedDict
-from replidict.errors import AccessDenied, ReplidictError, brief, printable
+from replidict.errors import AccessDenied, ReplidictError
 from replidict.fsm.access.rights import Touch, redacted
 from replidict.fsm.access.tokens import TokenRecord
 from replidict.http.limits import Responses
@@ -42,8 +43,8 @@ from replidict.http.problems import Problem, problem_of
 from replidict.http.requests import is_reconnection, path_of
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.threads import clock
-from replidict.security import is_loopback
 from replidict.status import LockInfo, Shown, without_digest
+from replidict.text import brief, printable
 from replidict.token_keys import PREFIX, TOKEN_FORM, parse_token
 
 PROBES = {"/healthz", "/readyz"}

@@ -16,7 +16,8 @@ from starlette.requests import Request
 from starlette.types import Scope
 
 from replidict.api.transaction import Commit
-from replidict.fsm.values.codec import encode_key, to_json
+from replidict.fsm.values.codec import encode_key
+from replidict.fsm.values.printing import to_json
 from replidict.http.problems import EVENT_STREAM, Problem
 from replidict.options import parse_duration
 

@@ -17,6 +17,7 @@ import uvicorn
 from starlette.applications import Starlette
 from typing_extensions import override
 
+from replidict.addresses import is_loopback
 from replidict.api.internals import let_attach, read_certificates
 from replidict.api.replicated_dict import ReplicatedDict, ServedDict
 from replidict.errors import ReplidictError, SecurityError, StorageError
@@ -30,7 +31,7 @@ from replidict.runtime.operating_system import listen_alone, usable_host
 from replidict.runtime.stop_signals import StopRequests
 from replidict.runtime.systemd import notify
 from replidict.runtime.threads import clock
-from replidict.security import is_loopback, token_text
+from replidict.security import token_text
 from replidict.token_keys import is_token
 
 # -- server -----------------------------------------------------------------------------------------------------------

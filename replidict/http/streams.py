@@ -36,7 +36,7 @@ from replidict.api.queues import JobCounts
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.watch import Change
 from replidict.errors import AccessDenied, DecodingError, EncodingError, HistoryLost, ReplidictError
-from replidict.fsm.values.codec import Json, to_json
+from replidict.fsm.values.printing import Json, to_json
 from replidict.http.access import Caller, caller_of
 from replidict.http.limits import Bulkhead
 from replidict.http.prefixes import LargestPrefixes, prefix_rows

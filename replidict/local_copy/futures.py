@@ -23,15 +23,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from replidict.errors import (
-    NotCommitted,
-    OutcomeUnknown,
-    ReplidictError,
-    counted,
-    raise_copy,
-    reraise_signal,
-    waits_for_itself,
-)
+from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, raise_copy, waits_for_itself
 from replidict.fsm import commands as cmd
 from replidict.local_copy.calls import given_up
 from replidict.local_copy.dict_copy import DictCopy
@@ -42,6 +34,8 @@ from replidict.runtime.fork_hooks import process_id
 from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.runtime.operating_system import system_timeout
 from replidict.runtime.threads import Latch, OwnThread, clock, in_node_thread, in_own_thread, running_loop
+from replidict.signals import reraise_signal
+from replidict.text import counted
 
 logger = Logger(__name__)
 

@@ -26,11 +26,12 @@ from functools import partial
 from itertools import count
 from math import inf
 
-from replidict.errors import ReplidictError, raise_copy, reraise_signal
+from replidict.errors import ReplidictError, raise_copy
 from replidict.fsm.coordination import CoordinationState
 from replidict.local_copy.interfaces import Consensus
 from replidict.messages.effects import Answer, Row
 from replidict.messages.queries import Query, encode_query
+from replidict.signals import reraise_signal
 
 RETRY_PAUSE = 0.02
 """How long a read that found no leader waits before it asks for a read index again, in seconds. If this node becomes

@@ -26,7 +26,7 @@ from typing import TypeAlias, TypeVar, TypeVarTuple
 
 from typing_extensions import override
 
-from replidict.errors import NotCommitted, ReadTimeout, ReplidictError, raise_copy, reraise_signal, waits_for_itself
+from replidict.errors import NotCommitted, ReadTimeout, ReplidictError, raise_copy, waits_for_itself
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.equality import canonical_keys
 from replidict.local_copy.calls import (
@@ -45,6 +45,7 @@ from replidict.messages.effects import Answer
 from replidict.messages.queries import Find, Query
 from replidict.runtime.cancellation import is_interrupted
 from replidict.runtime.threads import WaitLock, in_node_thread
+from replidict.signals import reraise_signal
 
 Returned = TypeVar("Returned")
 Arguments = TypeVarTuple("Arguments")

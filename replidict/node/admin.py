@@ -19,6 +19,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from replidict.addresses import is_loopback, split_address
 from replidict.errors import (
     ClosedError,
     NotCommitted,
@@ -29,7 +30,6 @@ from replidict.errors import (
     StorageError,
     outcome_unknown,
     raise_copy,
-    reraise_signal,
     waits_for_itself,
 )
 from replidict.local_copy.calls import rounded
@@ -38,7 +38,8 @@ from replidict.messages.peer_messages import AddMember, Change, MembersReply, Re
 from replidict.node.raft_node import RaftNode
 from replidict.raft.configurations import MemberSet
 from replidict.runtime.threads import Latch, clock, in_node_thread
-from replidict.security import Security, is_loopback, split_address
+from replidict.security import Security
+from replidict.signals import reraise_signal
 from replidict.status import Member, ProgramInfo
 
 RETRY_PAUSE = 0.02  # how long to wait before a request is retried, in seconds

@@ -23,11 +23,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-from replidict.errors import ReplidictError, StorageError, printable
+from replidict.errors import ReplidictError, StorageError
 from replidict.raft.engine import Engine
 from replidict.runtime.threads import Call
 from replidict.status import Status
 from replidict.storage.atomic_files import remove, write_atomically
+from replidict.text import printable
 
 TAKEN = "taken"
 

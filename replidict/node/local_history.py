@@ -31,13 +31,14 @@ from operator import attrgetter
 
 from typing_extensions import override
 
-from replidict.errors import ReplidictError, StorageError, ignoring, reraise_signal
+from replidict.errors import ReplidictError, StorageError
 from replidict.messages.peer_messages import Entry
 from replidict.node.backups import Automatic
 from replidict.node.environment import Environment
 from replidict.node.raft_node import RaftNode
 from replidict.options import Options
 from replidict.runtime.logging_thread import Logger
+from replidict.signals import ignoring, reraise_signal
 from replidict.storage.archive.files import SegmentFile, SnapshotFile, encode_segment, listing, read_segment
 from replidict.storage.archive.node_files import COMMITTED, HISTORY, CommitMark, node_ids
 from replidict.storage.archive.places import UNFINISHED, Folder

@@ -14,7 +14,8 @@ from typing import Any, Protocol
 
 from typing_extensions import override
 
-from replidict.errors import ReadTimeout, RemovedError, ReplidictError, StorageError, printable
+from replidict.addresses import named_among
+from replidict.errors import ReadTimeout, RemovedError, ReplidictError, StorageError
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import redacted
 from replidict.fsm.outcomes import Changes, Outcome
@@ -40,7 +41,6 @@ from replidict.raft.discovery.votes import Place
 from replidict.raft.engine import Engine
 from replidict.raft.state import EngineListener
 from replidict.runtime.logging_thread import Logger, LogThrottle
-from replidict.security import named_among
 from replidict.status import Status
 from replidict.storage.archive.stamps import Stamper
 from replidict.storage.directory import InitialState
@@ -48,6 +48,7 @@ from replidict.storage.last_run import LastRun
 from replidict.storage.schema import Identity, is_founder_alone
 from replidict.storage.scrubber import Scrubber, Shrinker
 from replidict.storage.store import Store
+from replidict.text import printable
 from replidict.version import Release
 
 logger = Logger(__name__)

@@ -22,12 +22,12 @@ from typing import Self
 
 import msgspec
 
+from replidict.addresses import named_among
 from replidict.fsm import commands as cmd
 from replidict.fsm.autopilot_state import AutopilotState, MemberChange
 from replidict.fsm.commands import Configuration
 from replidict.messages.member_names import with_id
 from replidict.messages.peer_messages import Entry, MembersAre
-from replidict.security import named_among
 from replidict.storage import schema
 
 

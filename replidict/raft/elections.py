@@ -501,7 +501,7 @@ class LeaderDeath:
 # -- superseded -------------------------------------------------------------------------------------------------------
 #
 # Stops a node whose cluster was recovered elsewhere: the cluster had lost its quorum, and a new one was created from
-# one member's disk (see `storage.offline` and `node.cluster.supersede_notifier`).
+# one member's disk (see `storage.recovery` and `node.cluster.supersede_notifier`).
 #
 # Rules:
 #

@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from replidict.errors import ReplidictError, counted
+from replidict.addresses import is_same, split_address
+from replidict.errors import ReplidictError
 from replidict.fsm import commands as cmd
 from replidict.messages.member_names import MOVING_LEVEL, with_id, without_id
 from replidict.messages.peer_messages import (
@@ -33,7 +34,7 @@ from replidict.raft.read_index import ReadIndex
 from replidict.raft.replication import Replication
 from replidict.raft.state import RaftState
 from replidict.runtime.logging_thread import Logger
-from replidict.security import is_same, split_address
+from replidict.text import counted
 
 # -- leadership transfer ----------------------------------------------------------------------------------------------
 #

@@ -16,6 +16,7 @@ from math import inf
 from pathlib import Path
 from typing import Protocol
 
+from replidict.addresses import named_among
 from replidict.fsm.autopilot_state import MemberChange
 from replidict.fsm.outcomes import Changes, Outcome
 from replidict.messages.member_names import placeholder, translated, without_id
@@ -24,7 +25,6 @@ from replidict.options import Options
 from replidict.raft.configurations import Configurations, MemberSet
 from replidict.raft.peer import Peer
 from replidict.runtime.logging_thread import LogThrottle
-from replidict.security import named_among
 from replidict.storage.store import Store
 from replidict.version import Release
 

@@ -12,14 +12,13 @@ import threading
 import time
 from dataclasses import dataclass
 from functools import partialmethod
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
 from typing import Any, Literal, NamedTuple
 
-from replidict.errors import counted
 from replidict.runtime.fork_hooks import in_forked_child, leave_signals_to_others
-from replidict.runtime.gil_monitor import starvation_check
-from replidict.runtime.pauses import SLEEP, awake, sleeping, stop_observing
+from replidict.runtime.pauses import observe_while_waiting, stop_observing
 from replidict.runtime.threads import OWN_THREADS, Latch, await_exit, own_thread_name
+from replidict.text import counted
 
 # -- logging thread ---------------------------------------------------------------------------------------------------
 #
@@ -138,21 +137,12 @@ class LogWriter:
             )
 
     def _next_line(self) -> _Line | None:
-        """Wait for the next line. Meanwhile, the oldest `LogWriter` also measures how late it wakes up (see `pauses`
-        and `gil_monitor`)."""
+        """Wait for the next line. The oldest `LogWriter` lends its thread to `pauses` meanwhile."""
         while True:
-            is_observer = _writers[:1] == [self]
-            if is_observer:
-                sleeping()
-            check_starvation = starvation_check(SLEEP)
-            try:
-                line = self.lines.get(timeout=SLEEP if is_observer else None)
-                if line != "look again":  # sent when this writer may have become the oldest
-                    return line
-            except Empty:
-                check_starvation()
-            finally:
-                awake()
+            is_oldest = _writers[:1] == [self]
+            line = observe_while_waiting(self.lines) if is_oldest else self.lines.get()
+            if line != "look again":  # sent when this writer may have become the oldest
+                return line
 
 
 _writers: list[LogWriter] = []

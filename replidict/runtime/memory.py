@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path, PurePosixPath
 
-from replidict.errors import ignoring
+from replidict.signals import ignoring
 
 UNUSED_ADDRESSES = 512 * 1024 * 1024
 """The part of a limit on the address space that is assumed to hold no data, in bytes, but at most half of it. The C

@@ -29,8 +29,8 @@ from math import inf
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from replidict.errors import ignoring
 from replidict.runtime import nonblocking
+from replidict.signals import ignoring
 
 if sys.platform == "win32":
     import msvcrt

@@ -11,10 +11,15 @@ from __future__ import annotations
 
 from collections import deque
 from math import inf
+from queue import Empty, SimpleQueue
 from threading import get_ident
+from typing import TypeVar
 
 from replidict.runtime.fork_hooks import in_forked_child
+from replidict.runtime.gil_monitor import starvation_check
 from replidict.runtime.threads import clock
+
+_Item = TypeVar("_Item")
 
 SLEEP = 0.1
 """The longest time that a thread may sleep between `sleeping` and `awake`, in seconds."""
@@ -25,6 +30,19 @@ SHORTEST = 0.3
 _asleep_since: dict[int, float | None] = {}  # for each observing thread; None while it is awake
 _pauses: deque[tuple[float, float]] = deque(maxlen=256)  # when each began and ended; several threads may report one
 in_forked_child(_asleep_since.clear)
+
+
+def observe_while_waiting(items: SimpleQueue[_Item]) -> _Item:
+    """Return the next item of a queue. Until it arrives, look for pauses, and for starvation (see `gil_monitor`)."""
+    while True:
+        sleeping()
+        check_starvation = starvation_check(SLEEP)
+        try:
+            return items.get(timeout=SLEEP)
+        except Empty:
+            check_starvation()
+        finally:
+            awake()
 
 
 def sleeping() -> None:

@@ -15,11 +15,12 @@ from queue import Empty, SimpleQueue
 from threading import Lock, get_ident
 from typing import Any, Generic, NoReturn, Protocol, TypeVar, cast
 
-from replidict.errors import ReplidictError, StorageError, from_signal, raise_copy, reraise_signal
+from replidict.errors import ReplidictError, StorageError, raise_copy
 from replidict.options import Seconds, as_seconds
 from replidict.runtime import operating_system
 from replidict.runtime.fork_hooks import in_forked_child, leave_signals_to_others
 from replidict.runtime.operating_system import clock as clock
+from replidict.signals import from_signal, reraise_signal
 
 
 class _QuietLock:

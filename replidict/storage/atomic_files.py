@@ -10,12 +10,13 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 
-from replidict.errors import StorageError, ignoring
+from replidict.errors import StorageError
 from replidict.runtime.fork_hooks import using_sqlite
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import BINARY, sqlite_uri, sync
 from replidict.runtime.paths import expand_home
 from replidict.runtime.threads import in_own_thread
+from replidict.signals import ignoring
 from replidict.storage.damage import file_advice, is_unreadable
 
 logger = Logger(__name__)

@@ -19,9 +19,10 @@ from urllib.parse import urlsplit
 
 from typing_extensions import override
 
-from replidict.errors import StorageError, reraise_signal
+from replidict.errors import StorageError
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import FSYNC_STOPS_IN_CACHE, path_in_url, sqlite_uri, sync
+from replidict.signals import reraise_signal
 from replidict.storage import atomic_files, disk_space, high_water_mark, schema
 from replidict.storage.damage import FAILURES, FULL_ADVICE, damaged, file_advice, is_damage, is_unreadable, sqlite_code
 from replidict.storage.write_ahead_log import (

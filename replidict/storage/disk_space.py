@@ -17,8 +17,8 @@ from contextlib import contextmanager
 from math import inf
 from pathlib import Path
 
-from replidict.errors import ignoring, reraise_signal
 from replidict.runtime.operating_system import BINARY, allocate
+from replidict.signals import ignoring, reraise_signal
 from replidict.storage.damage import is_io_error
 
 RESERVE = 8 * 1024 * 1024

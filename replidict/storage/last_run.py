@@ -28,9 +28,9 @@ from pathlib import Path
 
 import msgspec
 
-from replidict.errors import ignoring, reraise_signal
 from replidict.options import Options
 from replidict.runtime.operating_system import BINARY
+from replidict.signals import ignoring, reraise_signal
 from replidict.storage.store import Store
 from replidict.version import __version__
 

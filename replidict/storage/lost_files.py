@@ -26,11 +26,12 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
-from replidict.errors import StorageError, ignoring
+from replidict.errors import StorageError
 from replidict.runtime.fork_hooks import closed_in_child
 from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.operating_system import user_id
 from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
+from replidict.signals import ignoring
 
 RECENT_NS = 20_000_000
 """A change time is not trusted until it is this old, in nanoseconds (rule 2). Linux rounds it to at most 10 ms."""

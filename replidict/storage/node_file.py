@@ -16,8 +16,9 @@ from contextlib import contextmanager
 from math import inf
 from pathlib import Path
 
-from replidict.errors import StorageError, reraise_signal
+from replidict.errors import StorageError
 from replidict.runtime.operating_system import path_in_url, sqlite_uri
+from replidict.signals import reraise_signal
 from replidict.storage import atomic_files, schema
 from replidict.storage.damage import (
     FAILURES,

@@ -263,7 +263,7 @@ METADATA: dict[str, Any] = {
     "journal": tuple[int, int],
 }
 """The rows that `fact` may have, and their types. Only a backup has an `origin`, and only the founder of a recovered
-cluster has `recovered` (see `offline`). Only a node that is not a member yet has `promises`. Only a node that has
+cluster has `recovered` (see `recovery`). Only a node that is not a member yet has `promises`. Only a node that has
 joined a running cluster has `joined_at`, the index of a configuration that includes it. Only a node that has used its
 journal has `journal`, the numbers of the first record and of the next one."""
 

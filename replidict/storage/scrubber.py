@@ -39,7 +39,7 @@ from typing import Any
 
 import msgspec
 
-from replidict.errors import EncodingError, brief, counted
+from replidict.errors import EncodingError
 from replidict.fsm.access.rights import redacted
 from replidict.fsm.outcomes import Changes
 from replidict.fsm.state_machine import StateMachine
@@ -55,6 +55,7 @@ from replidict.storage.state import journal
 from replidict.storage.state.state_table import key_rows, read_system_rows, session_rows
 from replidict.storage.store import Store
 from replidict.storage.write_ahead_log import WriteAheadLog
+from replidict.text import brief, counted
 
 logger = Logger(__name__)
 

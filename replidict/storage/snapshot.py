@@ -16,7 +16,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
-from replidict.errors import ReplidictError, StorageError, brief
+from replidict.errors import ReplidictError, StorageError
 from replidict.fsm import digest
 from replidict.fsm.key_map import MakeItem
 from replidict.fsm.loaded_state import LoadedState, ReplacedState
@@ -44,6 +44,7 @@ from replidict.storage.state.state_table import (
     unfinished,
 )
 from replidict.storage.write_ahead_log import immutable_uri
+from replidict.text import brief
 from replidict.version import OLDEST
 
 logger = Logger(__name__)

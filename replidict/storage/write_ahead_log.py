@@ -56,7 +56,7 @@ from io import FileIO
 from pathlib import Path
 from typing import BinaryIO, Literal
 
-from replidict.errors import InUseError, StorageError, ignoring
+from replidict.errors import InUseError, StorageError
 from replidict.runtime.fork_hooks import in_forked_child, open_closed_in_child
 from replidict.runtime.long_work import keep_alive
 from replidict.runtime.operating_system import (
@@ -71,6 +71,7 @@ from replidict.runtime.operating_system import (
     sync_descriptor,
     write_at,
 )
+from replidict.signals import ignoring
 from replidict.storage import atomic_files, high_water_mark, schema
 from replidict.storage.damage import is_io_error, sqlite_code
 from replidict.storage.directory_lock import is_locked, keeping_nodes_out

@@ -14,15 +14,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
+from replidict.addresses import split_address
 from replidict.api.replicated_dict import ReplicatedDict
-from replidict.errors import ReplidictError, counted
+from replidict.errors import ReplidictError
 from replidict.fsm.values.codec import DEFAULT_CODEC, Codec
 from replidict.node.lifecycle.node_runner import NodeRunner
 from replidict.options import Options, Seconds
 from replidict.runtime.operating_system import listen_alone
 from replidict.runtime.threads import Latch, clock
-from replidict.security import split_address
 from replidict.testing.faults import Clock, Failure, arm, nothing_is_due, steal_lock
+from replidict.text import counted
 
 # -- ports ------------------------------------------------------------------------------------------------------------
 #

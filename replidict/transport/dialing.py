@@ -13,11 +13,11 @@ from functools import partial
 from math import inf
 from typing import Any
 
+from replidict.addresses import is_loopback, split_address
 from replidict.errors import ReplidictError
 from replidict.messages.transport import Node
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.threads import CallInThread, Returned, clock
-from replidict.security import is_loopback, split_address
 from replidict.transport.sockets import SocketConnection, Target, connected, dial, look_up, numeric, reason
 from replidict.transport.timeouts import Timeouts
 

@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple, NoReturn
 
 import msgspec
 
-from replidict.errors import AccessDenied, ReplidictError, SecurityError, printable, received_class
+from replidict.addresses import split_address
+from replidict.errors import AccessDenied, ReplidictError, SecurityError, received_class
 from replidict.messages.client_messages import Answer, Request, decode_answer, decode_request
 from replidict.messages.peer_messages import NUMBER_MAX, Lineage, Message, Number, Process, decode, encode
 from replidict.options import FRAME_MAX
-from replidict.security import TYPED_LEVEL, Security, split_address
+from replidict.security import TYPED_LEVEL, Security
+from replidict.text import printable
 from replidict.token_keys import is_holders_proof, nodes_proof
 from replidict.transport.certificate import Certificate
 from replidict.transport.framing import FrameReader, TlsPipe, WireError, frame

@@ -7,12 +7,13 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 
+from replidict.addresses import is_loopback, split_address
 from replidict.errors import ReplidictError, SecurityError
 from replidict.options import FRAME_MAX
 from replidict.runtime.operating_system import unacknowledged_bytes
 from replidict.runtime.poller import Poller
 from replidict.runtime.threads import CallInThread, clock
-from replidict.security import Security, is_loopback, split_address
+from replidict.security import Security
 from replidict.transport.framing import WireError, frame
 from replidict.transport.handshake import NodeIdentity, SessionState, WireSession, error_class
 from replidict.transport.sockets import SocketConnection, Target, Traffic, dial, look_up, numeric, reason

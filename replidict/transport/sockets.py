@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from math import inf
 from typing import Any
 
+from replidict.addresses import is_loopback, split_address
 from replidict.errors import ReplidictError
 from replidict.messages.transport import Node
 from replidict.runtime import nonblocking
@@ -18,7 +19,6 @@ from replidict.runtime.fork_hooks import closed_in_child, open_closed_in_child
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.operating_system import listen_alone, socket_error, usable_host
 from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
-from replidict.security import is_loopback, split_address
 from replidict.transport.framing import WireError
 from replidict.transport.handshake import Opened, Received, SessionState, WireSession
 

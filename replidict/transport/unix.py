@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from replidict.errors import StorageError, ignoring
+from replidict.errors import StorageError
 from replidict.options import FRAME_MAX
 from replidict.runtime import nonblocking
 from replidict.runtime.fork_hooks import open_closed_in_child
@@ -31,6 +31,7 @@ from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.operating_system import DIRECTORY, system_timeout, user_id
 from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
 from replidict.runtime.threads import clock
+from replidict.signals import ignoring
 from replidict.transport import loopback
 from replidict.transport.framing import FrameReader, WireError, frame
 from replidict.transport.sockets import closed_on_error, receive_exactly

@@ -17,8 +17,8 @@ from unittest.mock import patch
 import pytest
 
 from replidict import DecodingError, EncodingError, ReplicatedDict
-from replidict.errors import from_signal
 from replidict.local_copy.runner import ThreadRunner
+from replidict.signals import from_signal
 from tests.support.clusters import QUICK, alone
 from tests.support.every_call import USES, administration, name, run_without_loop, transactions
 from tests.support.line_interrupts import PACKAGE

@@ -23,7 +23,7 @@ from typing import Any
 
 from replidict import ReplicatedDict
 from replidict.client import network_link, node_judge
-from replidict.runtime import gil_monitor, logging_thread, pauses, watchdog
+from replidict.runtime import gil_monitor, pauses, watchdog
 from tests.chaos.account import Account
 from tests.chaos.connected import Program
 from tests.support.internals import copy_of
@@ -35,7 +35,6 @@ IDLE_TIMERS = [
     (network_link, "PING_INTERVAL"),
     (node_judge, "PING_INTERVAL"),
     (node_judge, "FAILOVER_AFTER"),
-    (logging_thread, "SLEEP"),
     (gil_monitor, "SAMPLE_EVERY"),
     (pauses, "SLEEP"),
     (watchdog, "INTERVAL"),

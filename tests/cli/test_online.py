@@ -36,7 +36,7 @@ from replidict.cli.main import main
 from replidict.cli.options import with_connector
 from replidict.cli.output import Failure
 from replidict.client.rpc import Client, UnreachableError
-from replidict.fsm.values.codec import literal
+from replidict.fsm.values.printing import literal
 from replidict.messages.client_messages import GetStatusRequest
 from replidict.node.backups import ROOM
 from replidict.options import MiB

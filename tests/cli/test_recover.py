@@ -19,7 +19,7 @@ from typing_extensions import override
 from replidict import HistoryLost, RemovedError, ReplicatedDict, Versioned
 from replidict.cli.main import main
 from replidict.fsm import commands as cmd
-from replidict.storage import offline, schema
+from replidict.storage import offline, recovery, schema
 from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME, SUPERSEDED
 from tests.support.clusters import cluster, free_addresses
@@ -391,8 +391,8 @@ def test_a_crash_leaves_the_old_node_or_the_new_one(
             copy_disks()
             return done
 
-    monkeypatch.setattr(offline, "connect", lambda *arguments: Photographed(connect(*arguments)))
-    with offline.survivors(disks[1], [disks[0], disks[2]]) as found:
+    monkeypatch.setattr(recovery, "connect", lambda *arguments: Photographed(connect(*arguments)))
+    with recovery.survivors(disks[1], [disks[0], disks[2]]) as found:
         new = found.recover()
         copy_disks()
     monkeypatch.undo()
@@ -426,7 +426,7 @@ def test_a_full_disk_leaves_the_old_node(disks: list[Path], monkeypatch: pytest.
         return failing
 
     with monkeypatch.context() as patched:
-        patched.setattr(offline, "connect", connecting)
+        patched.setattr(recovery, "connect", connecting)
         done = recover(disks[1], disks[0], "--yes")
     assert done.exit_code == 5 and "is as it was" in done.output
     assert identity(disks[1]) == old
@@ -449,6 +449,6 @@ def test_ctrl_c(disks: list[Path], monkeypatch: pytest.MonkeyPatch, interrupted:
                 raise KeyboardInterrupt
             return done
 
-    monkeypatch.setattr(offline, "connect", lambda *arguments: Interrupting(connect(*arguments)))
+    monkeypatch.setattr(recovery, "connect", lambda *arguments: Interrupting(connect(*arguments)))
     assert recover(disks[1], disks[0], "--yes").exit_code == 4
     assert (identity(disks[1]) != old) == (disks[0] / SUPERSEDED).exists() == (interrupted == "COMMIT")

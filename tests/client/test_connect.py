@@ -15,14 +15,14 @@ import pytest
 
 import replidict
 from replidict import ClosedError, ReplicatedDict, ReplidictError, SecurityError, StorageError
+from replidict.addresses import split_address
 from replidict.client import way_back
 from replidict.client.connected_runner import link_of
 from replidict.local_copy import leases
 from replidict.messages import copy_messages as msg
 from replidict.messages.client_messages import GetStatusRequest
 from replidict.node.serving import log_feed
-from replidict.security import split_address
-from replidict.storage.offline import survivors
+from replidict.storage.recovery import survivors
 from replidict.transport import admission, process_connections, tcp_transport
 from replidict.transport.process_connections import ProcessConnection
 from replidict.version import Release

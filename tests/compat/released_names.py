@@ -25,6 +25,9 @@ MODULES = ("replidict", "replidict.errors", "replidict.aio", "replidict.http", "
 ADAPTERS = ("django", "apscheduler", "cachelib", "limits", "key_value", "tooz", "prometheus", "celery", "patroni")
 """The modules of `replidict.contrib`."""
 
+MOVED_TO = {"replidict.errors": ("replidict.signals", "replidict.text")}
+"""Where some of the names that a module exports are defined."""
+
 GIVEN = {
     "Status", "Member", "LockInfo", "Change", "Event", "Entry", "Job", "Backup", "Held", "Lease", "Lock", "Semaphore",
     "Leadership", "Watch", "Transaction", "AsyncDict", "SimulationResult", "Simulated", "Clock",
@@ -63,10 +66,11 @@ def listed() -> Iterator[str]:
 
 
 def _own_names(module: Any) -> list[str]:
+    homes = module.__name__, *MOVED_TO.get(module.__name__, ())
     return [
         name
         for name, found in vars(module).items()
-        if not name.startswith("_") and getattr(found, "__module__", "") == module.__name__
+        if not name.startswith("_") and getattr(found, "__module__", "") in homes
     ]
 
 

@@ -22,7 +22,8 @@ from replidict.runtime.operating_system import boot_id
 from replidict.runtime.threads import clock
 from replidict.storage import database, disk_space, schema
 from replidict.storage.directory import FILE_NAME
-from replidict.storage.offline import inspect, survivors
+from replidict.storage.offline import inspect
+from replidict.storage.recovery import survivors
 from replidict.transport import unix
 from replidict.version import EARLIER_LEVELS, LEVEL, OLDEST
 from tests.compat.data import make

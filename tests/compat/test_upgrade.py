@@ -26,7 +26,7 @@ from replidict import NotCommitted, Options, ReadTimeout, ReplicatedDict
 from replidict.fsm import commands as cmd
 from replidict.node.feature_level import PROGRAMS_WAIT
 from replidict.storage.directory import FILE_NAME
-from replidict.storage.offline import survivors
+from replidict.storage.recovery import survivors
 from replidict.version import EARLIER_LEVELS, LEVEL, OLDEST, __version__
 from tests.compat import old_release
 from tests.compat.old_release import LOWER, PREVIOUS

@@ -25,7 +25,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from replidict.errors import EncodingError, brief
+from replidict.errors import EncodingError
 from replidict.fsm.values.codec import (
     Oversized,
     decode,
@@ -37,6 +37,7 @@ from replidict.fsm.values.codec import (
     least_size,
 )
 from replidict.fsm.values.decoding import MAX_DEPTH
+from replidict.text import brief
 from tests.support.values import (
     exactly_equal,
     keys,

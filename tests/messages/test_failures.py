@@ -6,7 +6,7 @@ from traceback import format_exception_only
 import pytest
 
 from replidict import AccessDenied, EncodingError, Options, errors
-from replidict.calls.arguments import encoded_key, encoded_value
+from replidict.calls.encoding import encoded_key, encoded_value
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import Access, Touch
 from replidict.fsm.values.codec import DEFAULT_CODEC, encode_key

@@ -14,7 +14,7 @@ from replidict import Archive, DiskFull, HistoryLost, Options, ReplicatedDict
 from replidict.node import backups, local_history
 from replidict.runtime.operating_system import user_id
 from replidict.storage.directory import FILE_NAME
-from replidict.storage.offline import survivors
+from replidict.storage.recovery import survivors
 from replidict.testing import Cluster
 from replidict.testing.cluster import QUICK as CLUSTER
 from tests.support.clusters import QUICK, standing_still, wait_until

@@ -12,7 +12,8 @@ from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.storage import schema, snapshot
 from replidict.storage.directory import FILE_NAME
-from replidict.storage.offline import inspect, survivors
+from replidict.storage.offline import inspect
+from replidict.storage.recovery import survivors
 from replidict.storage.snapshot import restore
 from replidict.version import LEVEL, OLDEST
 from tests.support.storage import (

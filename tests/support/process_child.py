@@ -25,11 +25,11 @@ from importlib import import_module
 from typing import Any
 
 from replidict import Options, ReplicatedDict
+from replidict.addresses import split_address
 from replidict.errors import ReplidictError
 from replidict.fsm import commands as cmd
 from replidict.node import feature_level
 from replidict.node.lifecycle.node_runner import NodeRunner
-from replidict.security import split_address
 from replidict.version import LEVEL
 from tests.support.internals import copy_of, runner_of
 from tests.support.syncs import around_syncs

@@ -9,7 +9,8 @@ from contextlib import suppress
 
 import msgspec
 
-from replidict.security import split_address, tls_context
+from replidict.addresses import split_address
+from replidict.security import tls_context
 from replidict.transport.certificate import make_certificate
 from replidict.transport.framing import frame
 

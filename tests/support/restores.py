@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from replidict import ReplicatedDict
-from replidict.storage.offline import survivors
+from replidict.storage.recovery import survivors
 from tests.support.clusters import QUICK, free_addresses, wait_until
 
 ALL = range(3)

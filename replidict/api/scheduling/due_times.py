@@ -14,8 +14,9 @@ from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 from replidict.calls.arguments import seconds_of, text_of
-from replidict.errors import brief, reraise_signal
 from replidict.options import Seconds
+from replidict.signals import reraise_signal
+from replidict.text import brief
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)

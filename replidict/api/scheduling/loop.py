@@ -24,9 +24,10 @@ from replidict.api.scheduling.due_times import DueTimes
 from replidict.api.scheduling.planner import Plan, Planner, is_ahead
 from replidict.api.scheduling.records import ScheduleRecord, decode_record, encode_record, records_of
 from replidict.calls.answers import asking
-from replidict.calls.arguments import encoded_key, text_of
+from replidict.calls.arguments import text_of
+from replidict.calls.encoding import encoded_key
 from replidict.calls.queues import ensure_stream_or_queue
-from replidict.errors import AccessDenied, ClosedError, NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError, brief
+from replidict.errors import AccessDenied, ClosedError, NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import Touch
 from replidict.fsm.queues import DIGITS, is_numbered
@@ -37,6 +38,7 @@ from replidict.local_copy.waiting import Steps, Waiter
 from replidict.messages.queries import CountJobs, Find, Pairs, pack_text
 from replidict.options import Options
 from replidict.runtime.logging_thread import INTERVAL
+from replidict.text import brief
 
 logger = logging.getLogger(__name__)
 

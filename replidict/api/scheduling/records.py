@@ -8,9 +8,10 @@ from typing import Annotated, Any
 import msgspec
 
 from replidict.api.scheduling.due_times import zone_in
-from replidict.errors import EncodingError, ignoring
+from replidict.errors import EncodingError
 from replidict.fsm.queues import SCHEDULES
 from replidict.fsm.values.codec import DEFAULT_CODEC, Codec, without_label
+from replidict.signals import ignoring
 
 FOLDER = SCHEDULES
 """What follows the prefix of a queue in the keys of its records."""

@@ -37,8 +37,8 @@ from replidict.calls.typed.plain_data import (
     plain,
     plain_fields,
 )
-from replidict.errors import reraise_signal
 from replidict.fsm.values.codec import conversion_of
+from replidict.signals import reraise_signal
 
 Converted = TypeVar("Converted")
 

@@ -17,7 +17,8 @@ from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
 from replidict.calls.typed.plain_data import SCALARS, SEQUENCES, at, defaults_of, field_names, fields_of, is_model
-from replidict.errors import brief, ignoring
+from replidict.signals import ignoring
+from replidict.text import brief
 
 
 class Difference(NamedTuple):

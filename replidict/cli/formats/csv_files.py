@@ -53,7 +53,7 @@ from typing import Any, NamedTuple
 
 from replidict.cli.formats.source import FileEntry, InvalidFile, split_lines
 from replidict.cli.formats.tables import name_among, no_such
-from replidict.errors import brief, counted
+from replidict.text import brief, counted
 
 SEPARATORS = ",;\t|"
 

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator
 
 from replidict.cli.formats.source import FileEntry, InvalidFile
-from replidict.errors import brief
+from replidict.text import brief
 
 _IGNORED = re.compile(r"(?>[\s\ufeff]++|#[^\n]*+)++")
 _NAME = re.compile(r"(?:export[ \t]++(?!=))?([\w./-]++)[ \t]*+=")

@@ -21,10 +21,11 @@ from replidict.cli.formats.source import FileEntry, InvalidFile
 from replidict.cli.formats.strict import exact_float, unique_members
 from replidict.cli.formats.tagged import from_tagged, to_tagged
 from replidict.cli.output import hint
-from replidict.errors import EncodingError, brief
+from replidict.errors import EncodingError
 from replidict.fsm.queues import is_numbered
 from replidict.fsm.values.codec import LABEL, decode, decode_key, value_of
 from replidict.messages import client_messages as msg
+from replidict.text import brief
 
 MARK = "replidict_export"
 """The field that marks the first and the last line of an export."""

@@ -14,7 +14,7 @@ from replidict.cli.formats.input_limits import TOO_DEEP, TOO_MANY_DIGITS, is_cut
 from replidict.cli.formats.source import FileEntry, InvalidFile, line_at
 from replidict.cli.formats.strict import DuplicateMember, InexactNumber, exact_float, unique_members
 from replidict.cli.formats.tables import entry_of_row, existing_name
-from replidict.errors import brief
+from replidict.text import brief
 
 _parser = json.JSONDecoder(object_pairs_hook=unique_members, parse_float=exact_float)
 

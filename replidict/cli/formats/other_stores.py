@@ -13,7 +13,7 @@ import msgspec
 
 from replidict.cli.formats.source import FileEntry, InvalidFile
 from replidict.cli.literals import text_or_bytes
-from replidict.errors import counted
+from replidict.text import counted
 
 T = TypeVar("T")
 

@@ -13,8 +13,8 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import IO, Any, NamedTuple
 
-from replidict.errors import brief, printable
 from replidict.messages.client_messages import JobDetails
+from replidict.text import brief, printable
 
 CHUNK = 64 * 1024
 """How many bytes to read at a time."""

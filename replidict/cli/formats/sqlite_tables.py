@@ -20,12 +20,13 @@ from typing import TYPE_CHECKING, Any
 from replidict.cli.formats.exports import entry_of, fields_of, from_line, hint_at_backup
 from replidict.cli.formats.source import COPY_STORE, PICKLES, SQLITE, FileEntry, InvalidFile
 from replidict.cli.formats.tables import entry_of_row, existing_name
-from replidict.errors import ReplidictError, brief
+from replidict.errors import ReplidictError
 from replidict.messages import client_messages as msg
 from replidict.runtime.operating_system import sqlite_uri, sync
 from replidict.storage.atomic_files import new_database, new_file
 from replidict.storage.schema import APPLICATION_ID
 from replidict.storage.write_ahead_log import immutable_uri
+from replidict.text import brief
 
 if TYPE_CHECKING:
     from sqlite_utils import Database

@@ -7,7 +7,7 @@ from difflib import get_close_matches
 from typing import Any
 
 from replidict.cli.formats.source import FileEntry, InvalidFile
-from replidict.errors import brief
+from replidict.text import brief
 
 
 def name_among(present: Collection[str], name: str) -> str | None:

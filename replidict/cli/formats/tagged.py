@@ -27,8 +27,8 @@ import msgspec
 
 from replidict.cli.formats.strict import unique_members
 from replidict.cli.output import shortened
-from replidict.errors import MAX_INT_BITS, brief
 from replidict.fsm.values.codec import decode, encode
+from replidict.text import MAX_INT_BITS, brief
 
 
 def _from_iso(kind: type[dt.datetime] | type[dt.time], text: str) -> dt.datetime | dt.time:

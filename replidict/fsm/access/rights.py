@@ -16,7 +16,8 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from replidict.errors import AccessDenied, MissingRight, brief
+from replidict.errors import AccessDenied, MissingRight
+from replidict.text import brief
 
 TRANSACT_LOCK = "replidict.transact"
 """The names of the locks that `transact` takes begin with this. The prefix avoids clashes with the program's locks."""

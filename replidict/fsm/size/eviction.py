@@ -17,7 +17,6 @@ from collections.abc import Collection, Container, Hashable, Mapping
 
 import msgspec
 
-from replidict.errors import brief
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import Access
 from replidict.fsm.coordination import PER_ENTRY_MAX
@@ -26,6 +25,7 @@ from replidict.fsm.outcomes import Item
 from replidict.fsm.size.growth import KeyGrowth, total_of
 from replidict.fsm.size.quotas import QUOTA_ROW, Account, QuotaRow, QuotaTable, accounts_in, key_in
 from replidict.runtime.long_work import keep_alive, with_keep_alive
+from replidict.text import brief
 
 
 class Eviction(msgspec.Struct):

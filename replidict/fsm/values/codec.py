@@ -1,15 +1,13 @@
-"""Converts keys and values to MessagePack and back, and to JSON."""
+"""Converts keys and values to MessagePack and back."""
 
 from __future__ import annotations
 
 import datetime as dt
-import json
 import re
 import sys
-from collections.abc import Callable, Hashable, Iterable, Sequence
-from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal, Inexact, localcontext
+from collections.abc import Callable, Hashable, Sequence
+from decimal import Decimal
 from enum import Enum
-from functools import cache
 from itertools import chain, repeat
 from operator import is_
 from traceback import format_exception_only
@@ -21,7 +19,7 @@ import msgspec
 from msgspec import Raw
 from msgspec.msgpack import Encoder, Ext
 
-from replidict.errors import MAX_INT_BITS, DecodingError, EncodingError, brief, reraise_signal
+from replidict.errors import DecodingError, EncodingError
 from replidict.fsm.values.decoding import (
     HASHED_MAX,
     MALFORMED,
@@ -32,6 +30,8 @@ from replidict.fsm.values.decoding import (
     unpack,
     unpack_unhashed,
 )
+from replidict.signals import reraise_signal
+from replidict.text import brief
 
 # -- large encoding ---------------------------------------------------------------------------------------------------
 #
@@ -649,93 +649,3 @@ def value_of(decode: Callable[[bytes], Any], key: object, data: bytes) -> Any:
             key,
             without_label(data),
         ) from error
-
-
-# -- jsonable ---------------------------------------------------------------------------------------------------------
-#
-# Writes values as JSON and as Python literals, with ints of any size.
-
-
-LEAF_BITS = 4096
-"""An int with up to this many bits is converted to Decimal in one step."""
-
-
-class Json(str):
-    """A str that is already JSON. `to_json` inserts it unchanged."""
-
-    __slots__ = ()
-
-
-def to_json(value: Any, max_bits: int | None = None) -> str:
-    """Return a value as human-readable JSON: times in ISO 8601, Decimal and UUID as text, bytes in Base64.
-
-    Raises `TypeError`, `ValueError`, `RecursionError` or `NotImplementedError` for values that JSON can't express, and
-    `ValueError` for an int with more than `max_bits` bits.
-    """
-    kind = type(value)
-    if kind is dict:
-        if not all(type(key) is str for key in value):
-            raise TypeError("JSON can't represent a dict with keys that are not str")
-        return "{" + ", ".join(f"{_json_scalar(key)}: {to_json(item, max_bits)}" for key, item in value.items()) + "}"
-    if kind in (set, frozenset):
-        value = sorted(value, key=encode)
-    if kind in (list, tuple, set, frozenset):
-        return "[" + ", ".join(map(to_json, value, repeat(max_bits))) + "]"
-    if kind is int:
-        if max_bits is not None and value.bit_length() > max_bits:
-            raise ValueError(f"an int of more than {max_bits:,} bits is too large to show as JSON")
-        return digits(value)
-    if kind in (str, float, bool, type(None)):
-        return _json_scalar(value)
-    if kind is Json:
-        return value  # type: ignore[no-any-return]
-    builtin_value = msgspec.to_builtins(value)
-    if type(builtin_value) is kind:  # msgspec has left it as it is
-        raise TypeError(f"JSON can't represent the type {kind.__name__}")
-    return to_json(builtin_value, max_bits)
-
-
-_json_scalar: Final = json.JSONEncoder(allow_nan=False).encode
-
-
-def literal(value: Any) -> str:
-    """Return the `repr` of a stored value. Unlike `repr` itself, this works for ints of any size."""
-    kind = type(value)
-    if kind is int:
-        return digits(value)
-    if kind is dict:
-        return "{" + ", ".join(f"{literal(key)}: {literal(item)}" for key, item in value.items()) + "}"
-    if kind is list:
-        return f"[{_literals(value)}]"
-    if kind is tuple:
-        return f"({_literals(value)}{',' if len(value) == 1 else ''})"
-    if kind is set and value:
-        return f"{{{_literals(value)}}}"
-    if kind is frozenset and value:
-        return f"frozenset({{{_literals(value)}}})"
-    return repr(value)
-
-
-def _literals(values: Iterable[Any]) -> str:
-    return ", ".join(map(literal, values))
-
-
-def digits(number: int) -> str:
-    """Convert an int of any size to a str. Unlike `str()`, this function ignores Python's limit on digits, and takes
-    less than quadratic time."""
-    if number.bit_length() <= MAX_INT_BITS:
-        return str(number)
-    exact = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN, traps=[Inexact])
-    with localcontext(exact):
-        text = str(_decimal(abs(number), number.bit_length(), cache(Decimal(2).__pow__)))
-    return text if number > 0 else f"-{text}"
-
-
-def _decimal(number: int, bits: int, power: Callable[[int], Decimal]) -> Decimal:
-    """Convert an int of up to `bits` bits to Decimal, by splitting it into halves. `power(n)` is 2**n."""
-    if bits <= LEAF_BITS:
-        return Decimal(number)
-    low = bits // 2
-    high = number >> low
-    rest = number - (high << low)
-    return _decimal(high, bits - low, power) * power(low) + _decimal(rest, low, power)

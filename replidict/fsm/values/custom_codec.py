@@ -22,8 +22,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from replidict.errors import EncodingError, reraise_signal
+from replidict.errors import EncodingError
 from replidict.fsm.values.codec import DEFAULT_CODEC, LABEL, Codec, FaithfulCodec, without_label
+from replidict.signals import reraise_signal
 
 LABEL_LEVEL: Final = 4
 """The feature level from which stored values have labels."""

@@ -22,7 +22,7 @@ from msgspec import Raw
 from msgspec.msgpack import Decoder, Encoder
 from typing_extensions import override
 
-from replidict.errors import EncodingError, reraise_signal
+from replidict.errors import EncodingError
 from replidict.fsm.values.codec import decode, encode_key, encode_large, why_no_key
 from replidict.fsm.values.decoding import (
     MALFORMED,
@@ -36,6 +36,7 @@ from replidict.fsm.values.decoding import (
     unpacker,
 )
 from replidict.runtime.long_work import with_keep_alive, with_keep_alive_by_size
+from replidict.signals import reraise_signal
 
 _pack: Final = Encoder().encode
 

@@ -25,7 +25,7 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from replidict.client.rpc import Client
-from replidict.errors import ClosedError, ReplidictError, printable
+from replidict.errors import ClosedError, ReplidictError
 from replidict.messages.client_messages import DiscoverAnswer, DiscoverRequest, GetStatusRequest
 from replidict.messages.discovery_messages import Founding, NodeReport
 from replidict.node.cluster.founding_guard import FoundingGuard
@@ -41,6 +41,7 @@ from replidict.runtime.threads import OWN_THREADS, CallInThread, HelperThread, c
 from replidict.security import Security
 from replidict.storage.directory import InitialState
 from replidict.storage.schema import old_clusters
+from replidict.text import printable
 from replidict.transport.dialing import MISSED_AFTER
 from replidict.transport.timeouts import Timeouts
 

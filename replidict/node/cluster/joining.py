@@ -8,13 +8,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
+from replidict.addresses import is_same
 from replidict.client.rpc import Client, UnreachableError
 from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, SecurityError
 from replidict.messages import client_messages as msg
 from replidict.runtime.cancellation import give_up_if_cancelled
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import HelperThread, clock
-from replidict.security import Security, is_same
+from replidict.security import Security
 from replidict.storage import schema
 from replidict.storage.directory import InitialState
 from replidict.version import THIS

@@ -18,6 +18,7 @@ import uuid
 from collections.abc import Sequence
 from functools import partial
 
+from replidict.addresses import is_same, named_among
 from replidict.client.rpc import Client
 from replidict.errors import ClosedError, ReplidictError
 from replidict.messages.client_messages import GetStatusRequest
@@ -27,7 +28,7 @@ from replidict.node.founder_check import FIRST_WAIT
 from replidict.runtime.cancellation import Cancellation, Cancelled
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import OWN_THREADS, Call, CallInThread
-from replidict.security import Security, is_same, named_among
+from replidict.security import Security
 from replidict.status import Status
 from replidict.storage.directory import founded_by
 from replidict.storage.schema import Identity

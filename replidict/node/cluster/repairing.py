@@ -11,8 +11,9 @@ from math import inf
 
 from typing_extensions import override
 
+from replidict.addresses import named_among
 from replidict.client.rpc import Client
-from replidict.errors import ReplidictError, StorageError, printable
+from replidict.errors import ReplidictError, StorageError
 from replidict.messages.client_messages import RepairQuestion, RepairRequest, RepairVerdict
 from replidict.messages.copy_messages import NodeSettings
 from replidict.messages.peer_messages import Lineage
@@ -24,9 +25,10 @@ from replidict.node.repair.steps import Repair, RepairRefusedError
 from replidict.runtime.cancellation import give_up_if_cancelled
 from replidict.runtime.poller import make_poller
 from replidict.runtime.threads import OWN_THREADS, Call, CallInThread, clock
-from replidict.security import Security, named_among
+from replidict.security import Security
 from replidict.storage.damage import unrepaired
 from replidict.storage.directory import Directory, InitialState
+from replidict.text import printable
 from replidict.transport.handshake import NodeIdentity
 from replidict.transport.tcp_transport import TcpTransport
 from replidict.transport.timeouts import Timeouts

@@ -25,15 +25,17 @@ import logging
 
 from msgspec.structs import astuple, replace
 
+from replidict.addresses import check_id, member_of
 from replidict.client.rpc import Client, UnreachableError
-from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, printable
+from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError
 from replidict.messages.client_messages import SupersedeRequest
 from replidict.node.raft_node import RaftNode
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.threads import HelperThread
-from replidict.security import Security, check_id, member_of
+from replidict.security import Security
 from replidict.storage import schema
+from replidict.text import printable
 from replidict.transport.timeouts import Timeouts
 
 POLL_INTERVAL = 0.4  # time between attempts to connect, as a fraction of the election timeout

@@ -10,13 +10,14 @@ from traceback import format_exception_only
 
 from typing_extensions import override
 
+from replidict.addresses import checked_address, is_loopback, split_address
 from replidict.calls.arguments import discover_entries
-from replidict.errors import ReplidictError, printable
+from replidict.errors import ReplidictError
 from replidict.messages import copy_messages as msg
 from replidict.messages.discovery_messages import ADDRESSES_MAX
 from replidict.node.relays.relay import Relay
 from replidict.runtime.threads import OWN_THREADS, CallInThread, clock
-from replidict.security import checked_address, is_loopback, split_address
+from replidict.text import printable
 from replidict.transport import unix
 from replidict.transport.sockets import look_up
 

@@ -9,13 +9,14 @@ from functools import partial
 from pathlib import Path
 from traceback import format_exception_only
 
-from replidict.errors import EncodingError, ReplidictError, printable
+from replidict.errors import EncodingError, ReplidictError
 from replidict.fsm.values.codec import DEFAULT_CODEC, Codec
 from replidict.fsm.values.custom_codec import LabelledCodec
 from replidict.messages import copy_messages as msg
 from replidict.node.relays.discover_source import Lookups, Source, call_source
 from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.threads import OWN_THREADS, OwnThread
+from replidict.text import printable
 from replidict.transport import unix
 from replidict.transport.framing import frame
 

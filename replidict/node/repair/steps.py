@@ -23,7 +23,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from replidict.errors import StorageError, printable
+from replidict.errors import StorageError
 from replidict.messages.client_messages import RepairQuestion, RepairVerdict
 from replidict.node.repair.files import (
     MEMBER,
@@ -44,6 +44,7 @@ from replidict.storage.damage import is_unreadable
 from replidict.storage.directory import FILE_NAME, JOINING, InitialState, identity_of
 from replidict.storage.disk_space import spare_reserve
 from replidict.storage.high_water_mark import read_mark
+from replidict.text import printable
 from replidict.version import THIS
 
 logger = Logger(__name__)

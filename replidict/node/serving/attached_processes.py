@@ -27,7 +27,7 @@ import msgspec
 from msgspec.structs import replace as replace_in
 from typing_extensions import override
 
-from replidict.errors import ClosedError, ReplidictError, printable
+from replidict.errors import ClosedError, ReplidictError
 from replidict.fsm import commands as cmd
 from replidict.messages import copy_messages as msg
 from replidict.node.admin import ClusterAdmin
@@ -44,6 +44,7 @@ from replidict.runtime.operating_system import user_id
 from replidict.runtime.poller import POLL_EVENT_TYPE
 from replidict.runtime.threads import Latch
 from replidict.status import Status
+from replidict.text import printable
 from replidict.transport import loopback, unix
 from replidict.transport.framing import WireError
 from replidict.transport.sockets import ACCEPT_PAUSE, OUT_OF_DESCRIPTORS

@@ -27,7 +27,7 @@ import msgspec
 from msgspec.structs import replace
 from typing_extensions import override
 
-from replidict.errors import AccessDenied, printable
+from replidict.errors import AccessDenied
 from replidict.fsm.access.tokens import TokenRecord
 from replidict.messages import copy_messages as msg
 from replidict.messages.effects import encode_effects
@@ -42,6 +42,7 @@ from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import keep_alive
 from replidict.runtime.operating_system import descriptor_limit
 from replidict.status import without_digest
+from replidict.text import printable
 from replidict.transport.framing import FrameConnection, WireError
 from replidict.transport.process_connections import CONNECT_LEVEL
 from replidict.version import LEVEL, release_of

@@ -25,7 +25,8 @@ from typing import Generic, TypeVar
 from msgspec import MsgspecError
 from msgspec.structs import replace as replace_in
 
-from replidict.errors import ClosedError, EncodingError, ReplidictError, printable
+from replidict.addresses import member_of
+from replidict.errors import ClosedError, EncodingError, ReplidictError
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.tokens import TokenRecord
 from replidict.local_copy.proposals import WINDOW, Write
@@ -39,8 +40,8 @@ from replidict.node.serving.log_feed import LogFeed, LogFeeds
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import with_keep_alive
 from replidict.runtime.threads import NO_THREAD, Workers
-from replidict.security import member_of
 from replidict.status import ProgramInfo, Status
+from replidict.text import printable
 from replidict.transport.framing import FrameConnection, WireError
 from replidict.version import LEVEL, THIS, Release
 

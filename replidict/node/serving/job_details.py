@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from replidict.errors import brief
 from replidict.fsm import commands as cmd
 from replidict.fsm.queues import DIGITS, JobRecord, is_numbered
 from replidict.local_copy.leases import milliseconds
 from replidict.messages.client_messages import JobDetails
+from replidict.text import brief
 
 
 def details_of(job: JobRecord, now: int) -> JobDetails:

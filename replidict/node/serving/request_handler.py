@@ -16,14 +16,16 @@ from typing import Any, NamedTuple, TypeVar
 from msgspec.structs import replace
 from typing_extensions import override
 
+from replidict.addresses import check_id, member_of
 from replidict.calls import tokens
-from replidict.calls.arguments import encoded_key, encoded_pairs, encoded_value, ttl_of
+from replidict.calls.arguments import ttl_of
+from replidict.calls.encoding import encoded_key, encoded_pairs, encoded_value
 from replidict.calls.entries import jobs_of
 from replidict.calls.keyspace import Keyspace
 from replidict.calls.operations import ANY_REVISION, PLAIN, Modifiers, Operations
 from replidict.calls.queues import change_job, ensure_stream_or_queue
 from replidict.calls.value_codec import ValueCodec
-from replidict.errors import AccessDenied, EncodingError, NotCommitted, ReadTimeout, ReplidictError, brief, printable
+from replidict.errors import AccessDenied, EncodingError, NotCommitted, ReadTimeout, ReplidictError
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import Access, Touch
 from replidict.fsm.queues import decode_job
@@ -61,10 +63,10 @@ from replidict.node.serving.request_access import check_request
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import in_parts
 from replidict.runtime.threads import NO_THREAD, Workers, clock
-from replidict.security import check_id, member_of
 from replidict.status import Status, without_digest
 from replidict.storage.atomic_files import remove
 from replidict.storage.backup import not_made
+from replidict.text import brief, printable
 from replidict.transport.admission import CLIENTS_MAX, Clients, RequestListener, TokenInUse
 from replidict.version import Release
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
-from replidict.errors import ReplidictError, reraise_signal
+from replidict.errors import ReplidictError
 from replidict.fsm.values.codec import Codec
 from replidict.messages import copy_messages as msg
 from replidict.messages.failures import unpack
@@ -28,6 +28,7 @@ from replidict.node.sharing.node_process import ANSWER_MARK, open_shared
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.threads import OWN_THREADS, CallInThread, clock
+from replidict.signals import reraise_signal
 from replidict.storage.directory import Directory
 from replidict.transport import loopback
 from replidict.transport.framing import frame

@@ -24,7 +24,7 @@ from typing import NoReturn, TypeAlias, TypeVar
 
 from typing_extensions import override
 
-from replidict.errors import HistoryLost, StorageError, brief, counted, raise_copy
+from replidict.errors import HistoryLost, StorageError, raise_copy
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.guard import TokenGuard
 from replidict.fsm.digest import NoDigest
@@ -42,6 +42,7 @@ from replidict.storage.archive.files import Owner, SnapshotFile, local_time
 from replidict.storage.archive.sources import BEGINNING, Contents, identity_in, open_source
 from replidict.storage.archive.stamps import Stamp, stamp_of
 from replidict.storage.archive.timeline import Stamped, ends_at, segments_around
+from replidict.text import brief, counted
 from replidict.version import OLDEST
 
 logger = Logger(__name__)

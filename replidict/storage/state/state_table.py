@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from replidict.errors import EncodingError, counted
+from replidict.errors import EncodingError
 from replidict.fsm.key_map import MakeItem
 from replidict.fsm.loaded_state import LoadedState, ReplacedState
 from replidict.fsm.outcomes import Changes, Item, KeyChange, Session
@@ -34,6 +34,7 @@ from replidict.storage.schema import (
 from replidict.storage.state.journal import Overwrites, RowJournal, is_short_overwrite, read_journal
 from replidict.storage.state.large_values import DELETE_VALUE, LargeValues, StateRow, state_rows
 from replidict.storage.state.table_digest import digest_after
+from replidict.text import counted
 
 # -- edits ------------------------------------------------------------------------------------------------------------
 #

@@ -15,6 +15,7 @@ from typing import Any, Self, TypeVar
 
 from typing_extensions import override
 
+from replidict.addresses import split_address
 from replidict.errors import ClosedError, RemovedError, ReplidictError, StorageError, raise_copy, removed
 from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.messages.peer_messages import Message, Process
@@ -24,7 +25,6 @@ from replidict.node.founder_check import StatusAt
 from replidict.node.raft_node import RaftNode
 from replidict.options import Options
 from replidict.runtime.threads import Call
-from replidict.security import split_address
 from replidict.storage import schema
 from replidict.storage.directory import InitialState, write_initial_metadata
 from replidict.storage.store import Store

@@ -18,7 +18,7 @@ from replidict.aio.async_dict import AsyncDict
 from replidict.aio.waiting import Driver, Inbox, TaskWaiter
 from replidict.api.core import DictCore
 from replidict.api.replicated_dict import ReplicatedDict
-from replidict.errors import ReplidictError, brief, noun_for
+from replidict.errors import ReplidictError
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import DEFAULT_CODEC, decode_key
 from replidict.local_copy.calls import Prepared
@@ -30,6 +30,7 @@ from replidict.options import Seconds
 from replidict.status import Status
 from replidict.testing.simulator.loop import Trace, Violation
 from replidict.testing.simulator.machine import Machine
+from replidict.text import brief, noun_for
 
 # -- program dict -----------------------------------------------------------------------------------------------------
 #

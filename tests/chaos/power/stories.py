@@ -13,7 +13,8 @@ from replidict.node.repair.files import DAMAGED, MEMBER
 from replidict.storage import snapshot
 from replidict.storage.archive.node_files import SNAPSHOTS
 from replidict.storage.directory import FILE_NAME
-from replidict.storage.offline import inspect, survivors
+from replidict.storage.offline import inspect
+from replidict.storage.recovery import survivors
 from replidict.storage.state import journal
 from replidict.storage.state.state_table import GATHER_ENTRIES
 from replidict.version import LEVEL, OLDEST

@@ -19,8 +19,8 @@ from types import SimpleNamespace
 import pytest
 
 from replidict import RemovedError, ReplicatedDict, ReplidictError
+from replidict.addresses import split_address
 from replidict.node.cluster.rivals import RivalCheck
-from replidict.security import split_address
 from replidict.storage.offline import inspect
 from replidict.version import OLDEST
 from tests.compat import old_release

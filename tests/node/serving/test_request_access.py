@@ -19,7 +19,8 @@ from replidict.client.rpc import Client
 from replidict.fsm import commands as cmd
 from replidict.fsm.queues import DIGITS, key_of
 from replidict.fsm.values import decoding
-from replidict.fsm.values.codec import decode, decode_untrusted, encode, encode_key, to_json
+from replidict.fsm.values.codec import decode, decode_untrusted, encode, encode_key
+from replidict.fsm.values.printing import to_json
 from replidict.http import requests
 from replidict.http.values import StoredValues
 from replidict.local_copy.calls import Prepared

@@ -1,0 +1,73 @@
+"""Issues warnings that point at the program's own line, and remembers which ones a dict has issued."""
+
+from __future__ import annotations
+
+import linecache
+import re
+import sys
+import warnings
+from types import FrameType
+
+_CREDENTIALS = re.compile(r"""://\S*[?@]|\b(secret|token)["']?\s*[=:]""")
+
+
+def warn_caller(text: str, category: type[Warning] = UserWarning) -> None:
+    """Issue a warning that points at the program's line, however deep the call is. Python prints the source of that
+    line. So if the line may contain credentials, only its file and number are given, in the text."""
+    frame = sys._getframe()
+    level = 1
+    while frame.f_back and is_library(frame):
+        frame = frame.f_back
+        level += 1
+    file = frame.f_code.co_filename
+    if _CREDENTIALS.search(linecache.getline(file, frame.f_lineno or 0)):
+        text = f"{text} ({file}, line {frame.f_lineno})"
+        level = 1
+    warnings.warn(text, category, stacklevel=level)
+
+
+def program_frame() -> FrameType:
+    """Return the innermost frame of the program."""
+    frame = sys._getframe()
+    while frame.f_back and is_library(frame):
+        frame = frame.f_back
+    return frame
+
+
+def is_called_by_program() -> bool:
+    """Whether the program has made the current call itself, and not through an adapter or the command."""
+    frame = sys._getframe()
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith(_INTERFACE):
+        frame = frame.f_back
+    return not is_library(frame)
+
+
+_INTERFACE = ("replidict.api.", "replidict.aio.", "replidict.calls.", "replidict.local_copy.waiting", "contextlib")
+
+
+def is_library(frame: FrameType) -> bool:
+    """Whether a frame belongs to this package, or to a part of the standard library through which it is called."""
+    return str(frame.f_globals.get("__name__")).partition(".")[0] in ("replidict", "contextlib", "collections")
+
+
+class Warned(set[object]):
+    """The subjects that a dict and its views have already warned of. Its attributes hold what further warnings need."""
+
+    __slots__ = ("bare_prefixes", "changing_statements", "reads_to_check", "updates")  # for the speed of first reads
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.reads_to_check = 100_000
+        """How many more reads are checked for lost changes (see `lost_changes`)."""
+        self.changing_statements: dict[object, str] = {}
+        """The statements that have lost a change, each with its first key."""
+        self.updates: dict[object, tuple[object, int]] = {}
+        """The statements like `d[key] += 1` that are running, each with its key and the revision that it has read."""
+        self.bare_prefixes: set[str] = set()
+        """The first few prefixes of sub-dicts that have no separator at all."""
+
+    def once(self, subject: object, text: str) -> None:
+        """Warn, unless that has been done for this subject. If warnings are errors, every call raises."""
+        if subject not in self:
+            warn_caller(text)
+            self.add(subject)

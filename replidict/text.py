@@ -1,0 +1,51 @@
+"""Formats values, counts and foreign text for messages and `repr`, without converting huge ints to text."""
+
+from __future__ import annotations
+
+import reprlib
+from typing import Any, Final
+
+from typing_extensions import override
+
+MAX_INT_BITS: Final = 2000
+"""Ints with more bits than this are not converted to text. Python's limit for such conversions can be set as low as 640
+digits, which is 2126 bits."""
+
+
+class _Brief(reprlib.Repr):
+    def __init__(self) -> None:
+        super().__init__()
+        self.maxstring = 60
+        self.maxother = 60
+
+    @override
+    def repr_int(self, x: int, level: int) -> str:
+        if x.bit_length() > MAX_INT_BITS:
+            return f"<an int of {x.bit_length():,} bits>"
+        return super().repr_int(x, level)
+
+    def repr_bytes(self, x: bytes | bytearray, level: int) -> str:
+        """Convert only the first and last bytes of a long value, because the rest is not shown."""
+        return self.repr_instance(x if len(x) <= 2 * self.maxother else x[: self.maxother] + x[-self.maxother :], level)
+
+    repr_bytearray = repr_bytes
+
+
+def brief(value: Any) -> str:
+    """Return the shortened `repr` of a value for a message. Never raises."""
+    return _Brief().repr(value)
+
+
+def noun_for(count: int, noun: str, plural: str = "") -> str:
+    """Return the form of a noun that goes with a number. By default, the plural adds an "s"."""
+    return noun if count == 1 else plural or f"{noun}s"
+
+
+def counted(count: int, noun: str, plural: str = "") -> str:
+    """Return a number with its noun, such as "1 key" or "2,000 keys"."""
+    return f"{count:,} {noun_for(count, noun, plural)}"
+
+
+def printable(text: str, most: int = 300) -> str:
+    """Shorten text from another node, and replace unprintable characters, so that it can be logged."""
+    return "".join(char if char.isprintable() else "?" for char in text[:most])
