@@ -8,7 +8,7 @@ These are the defects of PySyncObj 0.3.17, and what replidict has instead:
 
 E1   A follower deletes entries that match: `Follower._match`.
 E2   Acknowledgements have no term: `AppendReply.term`.
-E3   Nothing is synced to disk: `Outbox.commit_and_send`, and rule 1 of `storage.store`.
+E3   A write is confirmed before it is synced to disk: `Outbox.commit_and_send`, and rule 1 of `storage.store`.
 E4   A crash between writing a dump and truncating the journal loses data: both are in one file and one transaction.
 E5   A snapshot is acknowledged even if it can't be loaded: `InstallSnapshot._install`.
 E6   An older snapshot sets a follower back: `InstallSnapshot._already_in_log`.
@@ -19,7 +19,7 @@ E10  Some callbacks are never called: rules 2 to 5 of `local_copy.proposals`.
 E11  A command may be committed although its error is `LEADER_CHANGED`: there is no such answer.
 E12  Votes are counted, not voters, and a healthy leader is deposed: rules 3 to 5 of `Elections`.
 E13  Methods are identified by their position in a list: commands have tags that never change.
-E14  Data from any connection is unpickled: typed messages, and only after authentication.
+E14  Without a password, data from any connection is unpickled: typed messages, and only after authentication.
 E15  Reading the log copies its tail: `storage.log`.
 E16  A write takes 100 ms: no write waits for a timer.
 """
