@@ -134,7 +134,7 @@ OPERATIONS: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = [
 """Calls, in order: method, positional arguments, keyword arguments."""
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["own", *(pytest.param(kind, marks=pytest.mark.slow) for kind in KINDS[1:])])
 def test_it_does_what_the_methods_for_threads_do(tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each method of `AsyncDict` gives the same result as that of `ReplicatedDict`, or raises the same error with the
     same text. No method blocks the event loop."""
@@ -477,6 +477,7 @@ async def test_watching(tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPat
         assert a.status().watchers == 0
 
 
+@pytest.mark.slow
 @in_a_loop
 async def test_a_busy_watcher_lets_other_tasks_run(a: Async) -> None:
     """A task that reads many changes, all available already, lets other tasks of its event loop run in between."""

@@ -194,6 +194,7 @@ def test_status_after_close(any_dict: Dict) -> None:
     assert "closed" in repr(d)
 
 
+@pytest.mark.slow
 def test_close_from_many_threads(open_dict: Opener) -> None:
     """Several threads can call `close` at once. Each call returns when the directory is free."""
     for number in range(5):
@@ -208,6 +209,7 @@ def test_close_from_many_threads(open_dict: Opener) -> None:
     open_dict().close()
 
 
+@pytest.mark.slow
 def test_close_inside_a_with_block_that_raises(open_dict: Opener) -> None:
     """If a `with` block raises an error, the dict is closed, and earlier writes are kept."""
     with pytest.raises(ZeroDivisionError), open_dict() as d:
@@ -345,6 +347,7 @@ def test_what_has_ended_keeps_no_dict_open(open_dict: Opener) -> None:
     assert released.name == "x"
 
 
+@pytest.mark.slow
 def test_a_future_and_a_candidate_keep_their_dict_open(open_dict: Opener) -> None:
     """A pending write, and the work of a leader, are finished even if nothing else refers to the dict. Then the dict is
     closed, and its directory can be opened again at once."""

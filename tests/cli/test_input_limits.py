@@ -20,6 +20,8 @@ from replidict.options import MiB
 from tests.support.clusters import cluster
 from tests.support.command import run
 
+pytestmark = pytest.mark.slow
+
 LIMITS = LimitsAnswer(1, 1000, 10_000)
 BEGIN = '{"replidict_export": 1}\n'
 DIGITS = "7" * (MAX_DIGITS + 1)
@@ -117,7 +119,6 @@ main()
 
 
 @pytest.mark.further_cases_exhaustive
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc to measure the memory in use")
 @pytest.mark.parametrize("words", [["import", "-"], ["set", "k", "--literal"]], ids=["import", "set"])
 def test_input_that_does_not_fit_into_memory(node, words):

@@ -15,6 +15,8 @@ from replidict.cli.formats.exports import BEGIN, END
 from tests.support.clusters import cluster
 from tests.support.command import run, stdout_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def node(tmp_path):

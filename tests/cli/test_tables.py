@@ -29,6 +29,8 @@ from replidict.errors import ReplidictError
 from tests.support.clusters import free_addresses
 from tests.support.command import run, stdout_of
 
+pytestmark = pytest.mark.slow
+
 CLEAN = 'sku,name,note\n007,Café,"mild, fresh"\nB,"12"" record","two\nlines"\nC,Mug,\n'
 ROWS = {
     "007": {"name": "Café", "note": "mild, fresh"},
@@ -286,7 +288,6 @@ def test_an_ambiguous_csv_file_is_refused(data, why):
         read(data)
 
 
-@pytest.mark.slow
 def test_a_csv_file_is_not_held_in_memory():
     """Reading a CSV file takes less than a quarter of its size in memory, so it may have any number of rows."""
     data = ("sku,text\n" + f"k,{'x' * 1000}\n" * 4000).encode()

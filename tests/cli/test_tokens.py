@@ -25,6 +25,8 @@ from tests.support.serving import COMMAND, environment
 from tests.support.two_programs import HIDDEN, READABLE, node_and_token, protected_state
 from tests.support.wire import SECRET
 
+pytestmark = pytest.mark.slow
+
 
 class Lines(NamedTuple):
     """The arguments with which a command works for the token, and those that are refused."""
@@ -179,7 +181,6 @@ def test_which_credentials_are_used(both, tmp_path):
         assert done.exit_code == status and (status != 7 or "may not read" in done.stderr), done.output
 
 
-@pytest.mark.slow
 def test_no_token_is_shown(both, tmp_path, caplog):
     """A token is in no message, log, backup or export, even if it is given in the wrong place."""
     node, _ = both
@@ -239,7 +240,6 @@ def test_running_commands_end_with_their_token(both, tmp_path):
             lock.kill()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("line", ["keys", "keys --values", "export"])
 def test_an_unreadable_prefix_does_not_just_look_empty(both, line):
     """Listing a prefix that the token may not read prints a warning. A prefix that is just empty, or partly readable,

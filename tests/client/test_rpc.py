@@ -424,6 +424,7 @@ def test_nobody_there(monkeypatch: pytest.MonkeyPatch) -> None:
         Client("db1:7000", security=security_for("localhost:1", None, "a secret", False))
 
 
+@pytest.mark.slow
 @needs_ipv6
 def test_an_address_that_hangs(tmp_path: Path) -> None:
     """If one address of a host name doesn't answer, there is time left to try the others."""

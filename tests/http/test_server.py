@@ -29,6 +29,8 @@ from tests.support.http import OPTIONS, Client, client_of, clients, path_of, req
 from tests.support.http import port as port
 from tests.support.platforms import has_ipv6
 
+pytestmark = pytest.mark.slow
+
 
 def put(path: str, body: bytes = b"", *headers: str, length: int | None = None) -> bytes:
     lines = [f"PUT {path} HTTP/1.1", "Host: localhost", f"Content-Length: {len(body) if length is None else length}"]
@@ -109,7 +111,6 @@ def test_a_body_that_trickles_in(hurried: None, port: int) -> None:
         assert client.problem() == "request-too-slow"
 
 
-@pytest.mark.slow
 def test_idle_connections_stay(monkeypatch: pytest.MonkeyPatch, port: int) -> None:
     """An idle connection is not treated as a slow one, even before its first request or after an early answer."""
     monkeypatch.setattr("replidict.http.connection.CHECK_SECONDS", 0.05)
@@ -146,7 +147,6 @@ def test_clients_that_read_nothing(hurried: None, d: Dict, port: int) -> None:
         wait_until(lambda: client.socket.getsockopt(*error) == errno.ECONNRESET, "the server has cut it off")
 
 
-@pytest.mark.slow
 def test_clients_that_read_slowly(hurried: None, monkeypatch: pytest.MonkeyPatch, d: Dict) -> None:
     """A client that keeps reading gets the whole response, however long that takes."""
     monkeypatch.setattr("replidict.http.connection.TAKING_SECONDS", 2.0)
@@ -207,7 +207,6 @@ def test_bodies_without_end(port: int) -> None:
                 client.send(b"x" * 1_000_000)
 
 
-@pytest.mark.slow
 def test_bodies_together(monkeypatch: pytest.MonkeyPatch, d: Dict) -> None:
     """If the bodies of several requests would take too much memory together, the latest are refused."""
     # There is now room for four of the largest bodies. Six clients each send all but the last byte of one.
@@ -431,7 +430,6 @@ def test_answers_do_not_wait_for_acknowledgements(d: Dict) -> None:
 # -- shutdown -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_requests_in_progress_are_finished(tmp_path: Path) -> None:
     """A server that is stopped accepts no more connections, and finishes the requests in progress."""
     addresses = free_addresses(2)
@@ -454,7 +452,6 @@ def _listens(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-@pytest.mark.slow
 def test_requests_that_wait_for_a_majority(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """While many requests wait for a majority, probes and reads are answered. A request that outlasts the shutdown
     timeout gets `outcome-unknown` if it has begun to write, and `closed` otherwise."""

@@ -15,6 +15,8 @@ from replidict.api.internals import disk_bytes_of, let_attach, recent_of
 from replidict.local_copy.statistics import ELECTIONS, INTERVAL, INTERVALS, Statistics
 from tests.support.clusters import cluster, steady_leader, wait_until
 
+pytestmark = pytest.mark.slow
+
 
 class Clock:
     """A clock that the test sets."""
@@ -121,7 +123,6 @@ def test_a_restart_is_no_write(tmp_path: Path) -> None:
         assert writes(d) == 0
 
 
-@pytest.mark.slow
 def test_processes_that_share_a_node(tmp_path: Path) -> None:
     """The host and an attached process both see the writes of both, the latencies, the elections and the watches."""
 

@@ -491,6 +491,7 @@ def test_stopped_while_it_changes_the_members(tmp_path: Path, removed: bool) -> 
             change.result(60)
 
 
+@pytest.mark.slow
 def test_a_change_that_runs_out_of_time_gives_its_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a membership change times out during a retry, the error still says why the earlier attempt failed."""
     addresses = free_addresses(3)

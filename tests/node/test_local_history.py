@@ -118,6 +118,7 @@ def test_the_history_goes_with_the_oldest_snapshot(tmp_path):
     assert [history_has(tmp_path, each) for each in (1, 59, 60, 75)] == [False, False, True, True]
 
 
+@pytest.mark.slow
 def test_a_snapshot_closes_the_gap_of_a_member_that_was_behind():
     """A member that caught up from the leader's snapshot takes a snapshot of its own, and its history continues from
     there. Revisions that it missed raise `HistoryLost`."""
@@ -287,6 +288,7 @@ def test_extra_snapshots_give_way_to_a_regular_one(tmp_path, monkeypatch):
         assert not list(tmp_path.glob("snapshots/*.db")) and automatic._regular_allowed_at < 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["many writes", "hours pass", "damage", "full disk"])
 def test_a_short_history_stands_in_for_the_snapshot_of_a_large_dict(tmp_path, monkeypatch, then):
     """A large dict postpones its next snapshot while a short history has the latest writes, which can then be read

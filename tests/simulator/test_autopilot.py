@@ -12,6 +12,8 @@ from tests.simulator.autopilot_scenarios import FORGET_AFTER, REPLACE_AFTER, mem
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import put, until
 
+pytestmark = pytest.mark.slow
+
 OPTIONS = Options(heartbeat=0.2, election_timeout=0.7, log_retain=5)
 
 
@@ -48,7 +50,6 @@ def test_the_promotion_follows_the_demotion_at_once():
         until(cluster, lambda: standby.address in members(cluster).voters, "it is promoted", OPTIONS.heartbeat / 4)
 
 
-@pytest.mark.slow
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(("stop_first", "same_address"), [(False, False), (True, False), (True, True)])
 def test_a_deploy_with_default_options(stop_first, same_address):
@@ -93,13 +94,11 @@ def test_a_leader_knows_of_a_voter_that_was_closed_before_it_joined():
         until(cluster, lambda: last.address in members(cluster).voters, "it takes the other one", REPLACE_AFTER / 5)
 
 
-@pytest.mark.slow
 def test_any_zone_can_be_lost():
     with new_cluster(1, 3, OPTIONS) as cluster:
         vote_scenarios.every_zone_is_lost_in_turn(cluster)
 
 
-@pytest.mark.slow
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("seed", range(4))
 def test_a_member_that_flaps_at_random_causes_few_changes(seed):

@@ -287,6 +287,7 @@ def test_a_reused_address_does_not_stop_a_process(monkeypatch):
         assert "another cluster" in str(process.copy.failure)
 
 
+@pytest.mark.slow
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.usefixtures("any_copy")
 def test_processes_spread_over_the_members():

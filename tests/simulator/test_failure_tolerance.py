@@ -13,6 +13,8 @@ from tests.simulator.autopilot_scenarios import start
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import leader, put, until, wait_for_leader
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def five():
@@ -86,7 +88,6 @@ def test_a_member_that_is_cut_off_reports_none(five):
     until(cluster, lambda: [each.node.status().failure_tolerance for each in (alone, first)] == [0, 1], "both know")
 
 
-@pytest.mark.slow
 @given(st.data(), st.sets(st.sampled_from("abcdef"), min_size=1))
 def test_the_tolerance_is_never_too_high(data, voters):
     """After losing any `tolerated` number of voters, one of the rest still reaches a majority. If all links are up, the

@@ -13,6 +13,8 @@ from tests.simulator.member_scenarios import request_change
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import leader, put, until, wait_for_leader
 
+pytestmark = pytest.mark.slow
+
 NUMBERS = count()
 """The simulator wants each value to be written once."""
 
@@ -67,7 +69,6 @@ def others(machines, *excluded):
     return [machine for machine in machines if machine not in excluded]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("slow_down", "why"), [(keep_gil_busy, "keep the GIL for 5 ms"), (slow_disk, "its disk takes")]
 )
@@ -100,7 +101,6 @@ def test_a_short_hiccup_moves_nothing():
         assert term(cluster) == before
 
 
-@pytest.mark.slow
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(("writers", "slowness", "stays"), [(4, 12, True), (4, 100, False), (1, 12, False)])
 def test_a_commit_of_several_large_writes_may_take_longer_in_proportion(writers, slowness, stays):
@@ -117,7 +117,6 @@ def test_a_commit_of_several_large_writes_may_take_longer_in_proportion(writers,
         assert (leader(cluster) is first) == stays
 
 
-@pytest.mark.slow
 def test_a_slow_disk_is_not_excused_by_the_large_commits_that_it_causes(caplog):
     """Under a steady load, a leader whose disk is ten times slower hands over, although its commits are also ten times
     larger.
@@ -171,7 +170,6 @@ def test_the_highest_priority_leads(best):
         assert term(cluster) == before
 
 
-@pytest.mark.slow
 def test_speed_beats_priority():
     """The member with the highest priority hands over while its program is busy, and leads again only
     once it is fast.
@@ -202,7 +200,6 @@ def test_priority_0_beats_speed():
         assert term(cluster) == before
 
 
-@pytest.mark.slow
 def test_a_node_rests_after_a_requested_transfer():
     """After a requested transfer, the member with the highest priority doesn't get leadership back for `REST` seconds,
     and for twice as long after a second request.
@@ -262,7 +259,6 @@ def paused(cluster, machine, third):
     machine.pause()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("spoil", [closing, cut_off_from_the_third, paused])
 def test_an_unfit_node_is_never_chosen(spoil):
     """A slow leader stays if the only node that could take over is closing, paused, or can't reach all members."""

@@ -189,6 +189,7 @@ def mutated(rng: random.Random, operation: Operation) -> Any:
     return other.get(operation.kind, not operation.result)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clients", [8, 24])
 def test_speed(clients: int) -> None:
     """A history of 3000 operations on one key, with about 30 unknown outcomes, is accepted within seconds."""

@@ -13,6 +13,8 @@ from replidict.runtime import long_work
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import until, wait_for_leader
 
+pytestmark = pytest.mark.slow
+
 KEYS = 100
 PIECE = 5
 SECONDS_PER_PIECE = 0.05

@@ -17,6 +17,8 @@ from tests.simulator.connected import connected, hold_lock, wait
 from tests.simulator.connected_scenarios import start_with_listeners
 from tests.simulator.run_under_faults import new_cluster
 
+pytestmark = pytest.mark.slow
+
 CAPACITY = 100
 SIZE = 2000
 TIMEOUT = 5.0
@@ -61,7 +63,6 @@ def flood(cluster, copies, factor, seconds, outcomes):
         wait(cluster, 0.1)
 
 
-@pytest.mark.slow
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(("factor", "programs"), [(2, 0), (10, 0), (2, 8), (10, 8)])
 def test_a_flood_is_confirmed_at_the_capacity(factor, programs):
@@ -98,7 +99,6 @@ def test_a_flood_is_confirmed_at_the_capacity(factor, programs):
         assert all(lock.state is HELD for lock in locks) and leader.node.status().term == term
 
 
-@pytest.mark.slow
 def test_a_lock_is_kept_although_its_request_has_waited_longer_than_its_ttl():
     """Under a flood, a lock is granted and kept although its request was queued for longer than its TTL. The lease
     counts from when the request is sent, and renewals overtake the queue.
@@ -189,7 +189,6 @@ def test_a_burst_may_use_nearly_all_of_its_timeout(writes):
         assert outcomes.count(None) >= 450 and OutcomeUnknown not in map(type, outcomes)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("round_trip", [0.9, 1.3])
 def test_a_cluster_that_becomes_slow_keeps_its_throughput(round_trip):
     """If the round trip suddenly grows to about a second, batches grow again, and all of 50 writes per second are

@@ -39,6 +39,7 @@ def test_a_repair_continues_after_a_crash_at_every_step():
     assert step > len(NODE_FILES)  # at least one crash for each file was tried
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "voters"),
     [

@@ -17,6 +17,8 @@ from replidict.testing.simulator.programs import ProgramLoop
 from tests.simulator.connected import Listeners, both_ways, connected, wait
 from tests.simulator.scenarios import leader, until, wait_for_leader
 
+pytestmark = pytest.mark.slow
+
 GUIDE = Path(__file__).parents[2] / "docs/guides/performance.md"
 SECONDS = {"R": 0.04, "S": 0.008}
 SETTLE = 5 * SECONDS["R"]
@@ -151,7 +153,6 @@ def test_a_call_takes_what_the_guide_says(program_at, place):
     assert turns == [promised("contended", place)] * 2
 
 
-@pytest.mark.slow
 def test_reading_an_uncopied_key_adds_a_round_trip(program_at):
     """Without a copy, an edit must fetch its value. A write that reads nothing takes no longer."""
     place = PLACES[-1]
@@ -160,7 +161,6 @@ def test_reading_an_uncopied_key_adds_a_round_trip(program_at):
     assert program.run(edit(program.a)) - SECONDS["R"] == promised("`edit`", place)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 def test_a_read_among_five_nodes_takes_what_the_guide_says(program_at, place):
     """Unlike among three, a follower and the leader are no majority, so the leader has to ask the others."""

@@ -25,6 +25,8 @@ from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import until, wait_for_leader
 from tests.support.tiers import EFFORT
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 60 * EFFORT
 """How long to try random seeds, in seconds of real time."""
 
@@ -34,7 +36,6 @@ FIRST_SEED = int(os.environ.get("REPLIDICT_FIRST_SEED", "0"))
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.slow
 def test_no_seed_breaks_a_promise(capsys: pytest.CaptureFixture[str]) -> None:
     """All invariants hold for random seeds, while machines crash and pause, disks fail, networks split, clocks drift
     and members change. At least two seeds run: one with faults aimed at critical moments, and one without.
@@ -58,7 +59,6 @@ def test_the_seed_says_whether_members_change_and_faults_are_aimed() -> None:
     assert len({(result.changing, result.aimed) for result in results}) == 4
 
 
-@pytest.mark.slow
 def test_faults_are_aimed_at_each_event(monkeypatch: pytest.MonkeyPatch) -> None:
     """Within 20 seeds, the simulator injects a fault during a snapshot, an election and a membership change."""
     monkeypatch.setattr(aimed_faults, "CHANCE", 1.0)
@@ -72,7 +72,6 @@ def test_faults_are_aimed_at_each_event(monkeypatch: pytest.MonkeyPatch) -> None
     assert not missed
 
 
-@pytest.mark.slow
 def test_the_printed_command_replays_a_run(capsys: pytest.CaptureFixture[str]) -> None:
     """The command that is printed for a run reproduces exactly the same trace."""
     result = simulate(2, aimed=True, seconds=1, keep_trace=None)
@@ -82,7 +81,6 @@ def test_the_printed_command_replays_a_run(capsys: pytest.CaptureFixture[str]) -
 
 
 @pytest.mark.further_cases_exhaustive
-@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_a_quiet_cluster_answers_everything(nodes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without faults, every write is acknowledged within two seconds, and the first leader leads to the end."""
@@ -121,7 +119,6 @@ def test_a_disk_that_hangs_at_the_start_delays_the_first_step() -> None:
         assert steps[0] >= began + 2.0
 
 
-@pytest.mark.slow
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("arguments", ["12, seconds=20", "6, seconds=5, nodes=3, connected=True"])
 def test_a_seed_gives_the_same_run_to_the_byte(arguments: str) -> None:
@@ -189,7 +186,6 @@ def test_a_change_that_was_made_replaces_one_that_was_not() -> None:
         assert restarted_engine.state.members == committed and old_leader.node.status().entries_deleted == 2
 
 
-@pytest.mark.slow
 def test_another_seed_gives_another_run() -> None:
     """Two seeds give different runs."""
     assert simulate(1, seconds=5).digest != simulate(2, seconds=5).digest
@@ -205,7 +201,6 @@ def test_a_failing_seed_replays_exactly() -> None:
     assert (first.digest, first.trace) == (second.digest, second.trace)
 
 
-@pytest.mark.slow
 def test_a_failure_is_shown_with_its_seed(capsys: pytest.CaptureFixture[str]) -> None:
     """`python -m tests.simulator` prints the seed, the violated invariant and the last steps, and exits with status 1.
     A run without violations exits with status 0.
@@ -219,7 +214,6 @@ def test_a_failure_is_shown_with_its_seed(capsys: pytest.CaptureFixture[str]) ->
     assert "1 seeds" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_the_whole_trace_is_shown_for_a_seed_that_passes(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "1", "--jobs", "1", "--seconds", "1", "--whole-trace"]) == 0
     assert "RequestVote(" in capsys.readouterr().out

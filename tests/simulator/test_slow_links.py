@@ -20,6 +20,8 @@ from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import put, until
 from tests.simulator.slow_link_scenarios import Programs
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cluster():
@@ -41,7 +43,6 @@ def test_the_round_trip_follows_the_link(cluster):
 
 
 @pytest.mark.further_cases_exhaustive
-@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "limit"), [("bandwidth", 4000), ("mtu", 1400)])
 def test_a_slow_link_is_remembered_after_its_programs_have_left(cluster, monkeypatch, fault, limit):
     """The leader remembers that a link was slow for large messages, although heartbeats cross it promptly and the round
@@ -106,7 +107,6 @@ def test_a_program_that_only_reads_leaves_a_slow_link(cluster, query):
 
 
 @pytest.mark.further_cases_exhaustive
-@pytest.mark.slow
 @pytest.mark.parametrize(("count", "size"), [(3, 400_000), (4000, 10)])
 def test_long_scans_in_a_row_do_not_start_over(cluster, count, size):
     """If a program's links to all nodes are slow, two long scans complete on the same connection while the dict
@@ -248,7 +248,6 @@ def test_the_remembered_addresses_are_kept_up_to_date(cluster, monkeypatch):
 
 @pytest.mark.parametrize("hangs", [False, True])
 @pytest.mark.usefixtures("any_copy")
-@pytest.mark.slow
 def test_another_cluster_at_a_remembered_address_stops_no_program(cluster, monkeypatch, hangs):
     """While DNS is down, a program doesn't stop if it finds another cluster at a remembered IP address, which may have
     been reused. It continues once it reaches its own cluster again.

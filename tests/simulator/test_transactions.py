@@ -18,12 +18,13 @@ from tests.support.history import Operation
 from tests.support.linearizability import check
 
 
-def test_transactions_hold_under_faults() -> None:
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 5), marks=pytest.mark.slow)], ids=str)
+def test_transactions_hold_under_faults(seeds: range) -> None:
     """Whatever crashes, failing disks, partitions and pauses occur, no node's state breaks a rule, and the results that
     the clients got are strictly serializable."""
     done = 0
     conflicts = 0
-    for seed in range(5):
+    for seed in seeds:
         violation, done_by_seed, conflicts_by_seed = simulate_bank(seed)
         assert violation is None, violation
         done = done + done_by_seed

@@ -397,6 +397,7 @@ def test_a_node_keeps_its_locks_if_its_files_are_read(tmp_path):
 # -- saving what is left -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["write-ahead log", "its last transaction", "log entry"])
 def test_a_restore_says_which_part_it_can_save(tmp_path, where):
     """If the latest writes are damaged, `restore` fails instead of silently restoring an earlier state. Its error names
@@ -617,6 +618,7 @@ def check_blames_no_disk(error):
     assert not re.search("disk|is damaged|has stopped", str(error).partition(FILE_NAME)[2])
 
 
+@pytest.mark.slow
 @each_reader
 @pytest.mark.parametrize(
     "error",
@@ -656,6 +658,7 @@ def test_a_reader_does_not_take_a_lack_of_file_descriptors_for_damage(stopped, m
     check_blames_no_disk(failure.value)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="needs a limit for file descriptors")
 @pytest.mark.parametrize("is_new", [True, False])
 def test_opening_with_any_number_of_file_descriptors_succeeds_or_says_what_is_lacking(tmp_path, is_new):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from pathlib import Path
 
@@ -13,6 +14,9 @@ TESTS = Path(__file__).parents[1]
 
 NEVER_QUICK = {TESTS / name for name in ("chaos", "compat", "contrib", "docs", "http/test_page_browser.py")}
 """These need more packages, other programs or the Git history, so a quick run doesn't even import them."""
+
+SLOW_MODULE = re.compile(rb"^pytestmark = .*\bmark\.(slow|exhaustive)\b", re.MULTILINE)
+"""Nor does it import a module with this line, which saves several seconds in a fresh clone."""
 
 QUICK_TIER = "not slow and not exhaustive"
 
@@ -43,9 +47,13 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    if config.option.markexpr == QUICK_TIER and collection_path in NEVER_QUICK:
+    if config.option.markexpr == QUICK_TIER and has_no_quick_test(collection_path):
         return True
     return None
+
+
+def has_no_quick_test(path: Path) -> bool:
+    return path in NEVER_QUICK or (path.match("test_*.py") and SLOW_MODULE.search(path.read_bytes()) is not None)
 
 
 @pytest.hookimpl(tryfirst=True)

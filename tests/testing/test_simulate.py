@@ -214,6 +214,7 @@ def test_what_would_wait_in_real_time_is_refused(tmp_path) -> None:
     assert len(refused) == len(writes) > 25
 
 
+@pytest.mark.slow
 def test_errors_of_program_and_check_fail_the_run() -> None:
     """A simulation fails if the program or `check` raises an error that is not a `ReplidictError`, or if the program
     loops without letting time pass. After a `ReplidictError`, the program is started again."""

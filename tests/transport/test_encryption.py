@@ -330,6 +330,7 @@ def test_three_rolling_restarts_change_the_secret(tmp_path):
             ReplicatedDict.connect(addresses, secret=OLD, timeout=60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["secret", "tls"])
 def test_a_crowd_of_callers_does_not_hold_up_the_node(mode, certificates, caplog):
     """If many callers begin TLS at once, the node answers only `HANDSHAKES_PER_TICK` of them in one step, then the

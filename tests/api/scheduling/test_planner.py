@@ -63,6 +63,7 @@ class Process:
         self.world.running.remove(self)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("day", [datetime(2027, 3, 27, tzinfo=UTC), datetime(2027, 10, 30, tzinfo=UTC)])
 def test_restarts_and_daylight_saving_time_leave_one_job_a_night(day):
     """A nightly schedule puts one job a night when the clocks change. That holds although its process restarts every

@@ -450,6 +450,7 @@ def test_a_file_that_was_cut_short_is_replaced(archive, node, damaged, length, i
     assert uploader.reached == restorable(archive, node)[-1] == 3 and cut not in archive.files.values()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_history", [False, True])
 def test_the_segments_of_short_runs_are_merged(archive, node, has_history):
     """If a program runs 200 times, and each run uploads one small segment, later runs merge those segments. That works
