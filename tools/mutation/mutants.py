@@ -38,12 +38,23 @@ def quoted(node: ast.AST) -> str:
     return f"`{ast.unparse(node)[:70]}`"
 
 
+def has_walrus(condition: ast.expr) -> bool:
+    return any(isinstance(node, ast.NamedExpr) for node in ast.walk(condition))
+
+
 def fixed_to(value: bool, condition: ast.expr) -> ast.expr:
     """Return a condition that always has this value. If the original has a walrus, it is still evaluated, because an
     unbound name would fail every test."""
-    if any(isinstance(node, ast.NamedExpr) for node in ast.walk(condition)):
+    if has_walrus(condition):
         return ast.BoolOp(ast.Or() if value else ast.And(), [condition, ast.Constant(value)])
     return ast.Constant(value)
+
+
+def without(dropped: ast.expr, conditions: list[ast.expr], *, neutral: bool) -> list[ast.expr]:
+    """Drop one of the conditions. If it has a walrus, it stays, fixed to the value that leaves the result open."""
+    if has_walrus(dropped):
+        return [fixed_to(neutral, each) if each is dropped else each for each in conditions]
+    return [each for each in conditions if each is not dropped]
 
 
 def changes(node: ast.AST) -> Iterator[Change]:
@@ -56,7 +67,7 @@ def changes(node: ast.AST) -> Iterator[Change]:
                 yield Change(f"{word} {quoted(test)}", forced, test, when=(not value,))
         case ast.BoolOp(operator, operands):
             for operand in operands:
-                others = [each for each in operands if each is not operand]
+                others = without(operand, operands, neutral=isinstance(operator, ast.And))
                 rest = others[0] if len(others) == 1 else ast.BoolOp(operator, others)
                 # An operand matters if it ends the evaluation. A default, as in `x or 0.0`, always does.
                 is_default = isinstance(operand, ast.Constant | ast.List | ast.Tuple | ast.Dict)
@@ -64,7 +75,7 @@ def changes(node: ast.AST) -> Iterator[Change]:
                 yield Change(f"without {quoted(operand)}", rest, operand, when)
         case ast.comprehension(target, iterable, filters, is_async):
             for condition in filters:
-                others = [each for each in filters if each is not condition]
+                others = without(condition, filters, neutral=True)
                 unfiltered = ast.comprehension(target, iterable, others, is_async)
                 yield Change(f"no filter {quoted(condition)}", unfiltered, condition, when=(False,))
         case ast.Compare(left, operators, comparators):
