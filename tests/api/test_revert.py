@@ -336,9 +336,8 @@ def test_keep_counts_the_entries_that_come_back(d, now, junk, is_destroyed):
             assert [entries.next(60).value for _ in range(len(d))] == [*range(value - 4, value + 1)]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="needs os.pread")
-@pytest.mark.parametrize("source", ["archive", "backup"])
+@pytest.mark.parametrize("source", ["archive", pytest.param("backup", marks=pytest.mark.slow)])
 def test_the_values_of_a_large_state_are_not_in_memory(tmp_path, monkeypatch, source):
     """`Archive.at` keeps the values of a large state in a file, not in memory. Replaying `compare_and_set`, reading,
     reverting and restoring still work with them."""

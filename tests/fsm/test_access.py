@@ -584,7 +584,6 @@ def test_random_operations(seed):
     assert outside(machines[0]) == before and machines[0].revision > 100
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("last", [cmd.RenewLeases, cmd.EndLeases, lambda leases: acquire("own/lock", 1, leases[0])])
 def test_a_node_shows_that_it_is_alive_while_it_looks_up_many_leases(machine, monkeypatch, last):
     """While a token's operation looks up 6,000 leases, the long-work callback, which sends heartbeats, is called at

@@ -8,6 +8,7 @@ import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -15,7 +16,7 @@ from replidict import ReplicatedDict, SecurityError
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import encode_key
 from replidict.http import access, app, asgi, limits, streams
-from replidict.http.server import token_of
+from replidict.http.server import check_protected, token_of
 from replidict.local_copy.calls import Prepared
 from replidict.local_copy.waiting import acting_for
 from tests.support.clusters import QUICK, alone, wait_until
@@ -229,6 +230,37 @@ def test_a_token_cannot_take_all_threads():
 
     with closing(bulkhead):
         assert [each is True for each in asyncio.run(call_all())] == [True, True, False, True, True]
+
+
+@pytest.mark.parametrize("address", [("0.0.0.0", 80), ("::", 80, 0, 0)], ids=["IPv4", "IPv6"])
+def test_off_loopback_needs_a_token(address):
+    """Without a token, the server refuses to listen on addresses other than loopback."""
+    bound = SimpleNamespace(getsockname=lambda: address)
+    with pytest.raises(SecurityError, match="--http-token-file"):
+        check_protected(bound, None)
+    check_protected(bound, OWN)
+
+
+def test_the_token_of_a_port_is_read_and_checked(tmp_path, monkeypatch):
+    """The token is read from a file, or else from the environment. Empty, short or malformed tokens are refused, and
+    errors never show them."""
+    file = tmp_path / "token"
+    monkeypatch.delenv("REPLIDICT_HTTP_TOKEN", raising=False)
+    assert token_of(None) is None
+    monkeypatch.setenv("REPLIDICT_HTTP_TOKEN", "from-the-environment")
+    assert token_of(None) == "from-the-environment"
+    file.write_text("\ufefffrom-the-file\r\n", encoding="utf-8")  # as editors on Windows write it
+    assert token_of(file) == "from-the-file"
+    for wrong in ("", "   \n", "secr3t", "two words!", "schlüssel-ä"):
+        file.write_text(wrong)
+        with pytest.raises(SecurityError, match="token") as caught:
+            token_of(file)
+        assert not wrong.strip() or wrong not in str(caught.value)
+        monkeypatch.setenv("REPLIDICT_HTTP_TOKEN", wrong)
+        with pytest.raises(SecurityError, match="REPLIDICT_HTTP_TOKEN"):
+            token_of(None)
+    with pytest.raises(SecurityError, match="no-such"):
+        token_of(tmp_path / "no-such")
 
 
 def test_an_access_token_is_not_the_token_of_a_port(d, monkeypatch):

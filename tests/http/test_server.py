@@ -16,12 +16,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from replidict import ReplidictError, SecurityError
+from replidict import ReplidictError
 from replidict.http import limits, server
 from replidict.http.app import asgi
 from replidict.http.connection import LimitedConnection
 from replidict.http.problems import Problem
-from replidict.http.server import HttpServer, _Signals, check_protected, listening, token_of
+from replidict.http.server import HttpServer, _Signals, check_protected, listening
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.token_keys import new_token
 from tests.support.clusters import Dict, free_addresses, open_member, wait_until
@@ -499,7 +499,7 @@ def test_two_signals_are_no_error(d: Dict, caplog: pytest.LogCaptureFixture) -> 
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 
-# -- addresses and tokens -------------------------------------------------------------------------------------------
+# -- addresses ------------------------------------------------------------------------------------------------------
 
 
 def test_where_it_listens() -> None:
@@ -536,37 +536,6 @@ def test_an_address_in_use(d: Dict) -> None:
             listening(f":{port}")
         with pytest.raises(ReplidictError, match=rf"{port}.*in use.*choose another port"):
             HttpServer(asgi(d), bound, OPTIONS).start()
-
-
-def test_off_loopback_needs_a_token() -> None:
-    """Without a token, the server refuses to listen on addresses other than loopback."""
-    for address in ("0.0.0.0:0", "[::]:0"):
-        with listening(address) as bound:
-            with pytest.raises(SecurityError, match="--http-token-file"):
-                check_protected(bound, None)
-            check_protected(bound, "x" * 8)
-
-
-def test_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The token is read from a file, or else from the environment. Empty, short or malformed tokens are refused, and
-    errors never show them."""
-    file = tmp_path / "token"
-    monkeypatch.delenv("REPLIDICT_HTTP_TOKEN", raising=False)
-    assert token_of(None) is None
-    monkeypatch.setenv("REPLIDICT_HTTP_TOKEN", "from-the-environment")
-    assert token_of(None) == "from-the-environment"
-    file.write_text("\ufefffrom-the-file\r\n", encoding="utf-8")  # as editors on Windows write it
-    assert token_of(file) == "from-the-file"
-    for wrong in ("", "   \n", "secr3t", "two words!", "schlüssel-ä"):
-        file.write_text(wrong)
-        with pytest.raises(SecurityError, match="token") as caught:
-            token_of(file)
-        assert not wrong.strip() or wrong not in str(caught.value)
-        monkeypatch.setenv("REPLIDICT_HTTP_TOKEN", wrong)
-        with pytest.raises(SecurityError, match="REPLIDICT_HTTP_TOKEN"):
-            token_of(None)
-    with pytest.raises(SecurityError, match="no-such"):
-        token_of(tmp_path / "no-such")
 
 
 # -- bulkheads ------------------------------------------------------------------------------------------------------

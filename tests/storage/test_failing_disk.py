@@ -397,7 +397,6 @@ def test_a_node_keeps_its_locks_if_its_files_are_read(tmp_path):
 # -- saving what is left -----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("where", ["write-ahead log", "its last transaction", "log entry"])
 def test_a_restore_says_which_part_it_can_save(tmp_path, where):
     """If the latest writes are damaged, `restore` fails instead of silently restoring an earlier state. Its error names
