@@ -62,6 +62,13 @@ def test_the_command_selects_the_tier(run_pytest, arguments, expected):
     assert [line.partition("::")[2] for line in lines if "::" in line] == expected
 
 
+def test_a_quick_run_does_not_import_a_slow_module(run_pytest):
+    """A run of the slow tier does."""
+    source = "import pytest\npytestmark = pytest.mark.slow\n1 / 0"
+    assert "no tests ran" in run_pytest(source)
+    assert "ZeroDivisionError" in run_pytest(source, "-m", "slow")
+
+
 def test_a_failed_slow_test_can_be_repeated(run_pytest):
     """`--last-failed` finds a test in any tier."""
     failing = TIERS.replace("(case): ...", "(case): assert case == 2")

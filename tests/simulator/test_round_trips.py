@@ -168,10 +168,7 @@ def test_a_read_among_five_nodes_takes_what_the_guide_says(program_at, place):
     assert program.run(program.a.get("key", linearizable=True)) == promised("five nodes", place)
 
 
-@pytest.mark.parametrize(
-    ("place", "copy"),
-    [(PLACES[-1], None), (PLACES[-1], ()), *(pytest.param(each, None, marks=pytest.mark.slow) for each in PLACES[:-1])],
-)
+@pytest.mark.parametrize(("place", "copy"), [*((each, None) for each in PLACES), (PLACES[-1], ())])
 def test_commits_are_announced_at_once_only_while_a_program_waits(program_at, place, copy):
     """A waiting program gets its job, change or lock without delay. Soon afterwards, its node no longer asks for the
     extra messages that this takes."""
