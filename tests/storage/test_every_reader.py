@@ -165,7 +165,7 @@ def test_every_reader_of_a_node_notices_damage(node, tmp_path, statement, findin
     with pytest.raises(StorageError, match=finding):
         snapshot.create(node.store.file.uri, tmp_path / "snapshot")
     assert not (tmp_path / "snapshot").exists()
-    with closing(Scrubbing(node)) as scrub, pytest.raises(StorageError):
+    with closing(Scrubbing(node)) as scrub, pytest.raises(StorageError, match=f"{finding}|in memory"):
         scrub.whole_pass()
     node.crash()
     (node.directory.path / DIVERGED).unlink(missing_ok=True)  # the others must not rely on a note from the scrubber
