@@ -462,11 +462,12 @@ def test_a_return_waits_for_what_it_would_interrupt(monkeypatch, what):
             put_through(process, "large", 400_000)
         else:
             link.request(lambda number: msg.ChangeMembers(number, TransferTo(None), 60.0), lambda reply: None)
+        request_number = link._number  # later requests, such as those of a partial copy, raise it
         wait(cluster, 18.0)
         assert link.address != home.address
 
         # Answer the request for a change. The large write ends by itself.
-        link.on_reply(msg.Reply(link._number))
+        link.on_reply(msg.Reply(request_number))
         until(cluster, lambda: link.address == home.address, "it has returned", 25.0)
 
 
