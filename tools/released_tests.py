@@ -49,7 +49,13 @@ def moved_modules(commit: str) -> dict[str, str]:
     """Return the present name of each module that has moved since this commit."""
     renames = git("diff", "--name-status", "--find-renames=20%", "--diff-filter=R", commit, "--", "replidict/*.py")
     pairs = (line.split("\t")[1:] for line in renames.decode().splitlines())
-    return {module_of(old): module_of(new) for old, new in pairs if not old.endswith("__init__.py")}
+    return {module_of(old): module_of(successor(old, new)) for old, new in pairs if not old.endswith("__init__.py")}
+
+
+def successor(old: str, most_similar: str) -> str:
+    """Of a module that has been split, Git finds the largest part. Prefer the part that has kept the name."""
+    namesake = Path(most_similar).with_name(Path(old).name)
+    return namesake.as_posix() if (ROOT / namesake).exists() else most_similar
 
 
 @cache
