@@ -277,8 +277,12 @@ def check_a_snapshot() -> Replacements:
         with self.store.file.errors("read"):
             original(self, state_table.load_state(self.store.file.db, self.store.applied))
 
+    def load_unless_incoming(path, *arguments):
+        return None if path.name == install_snapshot.INCOMING else load(path, *arguments)
+
     original = engine.Engine._restart_from_snapshot
-    yield install_snapshot.snapshot, "load", lambda *_: None  # its error would keep the file open
+    load = install_snapshot.snapshot.load
+    yield install_snapshot.snapshot, "load", load_unless_incoming  # its error would keep the file open
     yield install_snapshot, "_loaded", lambda checking, message: None
     yield install_snapshot, "check_snapshot", lambda state, machine, loaded: None
     yield engine.Engine, "_restart_from_snapshot", restart
