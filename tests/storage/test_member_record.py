@@ -14,7 +14,7 @@ from replidict.messages.discovery_messages import Promises
 from replidict.messages.member_names import MOVING_LEVEL
 from replidict.messages.peer_messages import Acknowledged, Entry
 from replidict.storage.directory import Directory, InitialState, without_cluster
-from replidict.storage.schema import Identity, Members, level_of
+from replidict.storage.schema import Identity, Members, Recovered, level_of
 from tests.support.storage import Rig, crash_and_reopen, format_of, open_rig, raise_feature_level
 
 IDS = {"a": "id of a", "b": "id of b", "c": "id of c"}
@@ -209,3 +209,18 @@ def test_a_founder_that_begins_anew_keeps_nothing_of_its_old_cluster(tmp_path: P
     assert member.identity == Identity("another cluster", "id of c", "c")
     assert (member.members, member.joined_at, member.pins.node_ids) == (members, 9, {})
     assert_survives_a_crash(node)
+
+
+@pytest.mark.parametrize("was_recovered", [False, True])
+def test_a_node_is_newly_restored_until_its_members_change(tmp_path: Path, was_recovered: bool) -> None:
+    """Only the configuration that `restore` or `recover` has written counts, so a node that has since been running is
+    not put on probation."""
+    index = 7 if was_recovered else 0
+    node_ids = {"a": IDS["a"]}
+    with closing(node_a(tmp_path, member_of(Members(index, ["a"], [], node_ids)))) as node:
+        member = node.store.member
+        if was_recovered:
+            member.recovered = Recovered("old cluster", "2027-01-01", True, "old id", "a", 0, ["a"], last_index=index)
+        assert member.is_newly_restored
+        member.set_members(Members(index + 1, ["a"], ["b"], node_ids))
+        assert not member.is_newly_restored
