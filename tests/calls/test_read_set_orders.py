@@ -378,6 +378,18 @@ def test_a_read_that_has_missed_an_expired_key_is_outdated_by_its_return(read, e
     at_each_moment(transact)
 
 
+def test_a_count_that_has_missed_an_expired_key_is_outdated_by_its_return(comparison):
+    """A transaction that has counted no keys doesn't find one afterwards."""
+    node = Node([])
+    node.write(cmd.Expiring(put("a/1", 1), 1, None))
+    reads = node.begin()
+    node.machine.hide_expired(1)
+    assert reads.count([]) == (0, 0)
+    perform(node.machine)
+    with pytest.raises(Changed):
+        reads.find("a/1")
+
+
 def test_keys_that_have_come_back_still_count_when_others_expire():
     """A transaction that found one of two keys expired doesn't see the other one."""
     node = Node()
