@@ -354,6 +354,15 @@ def test_a_leader_is_fresh_only_when_it_has_applied_what_is_committed() -> None:
         assert (a.read_index.lease_until, a.read_index.fresh_as_of) == (-inf, -inf)
 
 
+def test_a_new_leader_is_not_fresh_before_it_has_committed_in_its_term() -> None:
+    """Its copy may lack what earlier leaders have committed, even if a majority has answered its heartbeat."""
+    with a_node("11") as a:
+        make_leader(a, committed=False)
+        a.replication.rounds.confirmed_at = a.now
+        a.read_index.note_time()
+        assert a.read_index.fresh_as_of == -inf
+
+
 def test_heartbeats_keep_the_leader_fresh() -> None:
     """The leader's copy is as recent as the last heartbeat that a majority has answered, even if the last round for a
     read is older."""
