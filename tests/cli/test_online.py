@@ -29,8 +29,7 @@ import pytest
 from hypothesis import assume, given
 
 from replidict import Options, ReplicatedDict, SecurityError
-from replidict.cli import cluster as command_cluster
-from replidict.cli import disk
+from replidict.cli import bench, disk
 from replidict.cli.literals import for_scripts, from_input, hint_at_literal, read, shown
 from replidict.cli.main import main
 from replidict.cli.options import with_connector
@@ -628,7 +627,7 @@ def test_progress_on_a_terminal_only(nodes: list[Dict], tmp_path: Path) -> None:
 
 def test_bench(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
     """`bench` measures each operation with one connection and with several, and leaves no keys behind."""
-    monkeypatch.setattr(command_cluster, "KEYS", 5)
+    monkeypatch.setattr(bench, "KEYS", 5)
     output = json.loads(
         stdout_of(nodes[0], "bench", "--seconds", "0.1", "--connections", "3", "--size", "10", "--json")
     )
