@@ -289,8 +289,8 @@ def test_deleting_frees_a_full_disk_that_has_a_journal(tmp_path):
         with ReplicatedDict(disk / "node") as d:
             d.update({f"large/{number}": bytes(10_000) for number in range(500)})
             use_the_journal(d)
-            with standing_still(d), (disk / "other").open("wb") as other:
-                os.posix_fallocate(other.fileno(), 0, shutil.disk_usage(disk).free)
+            with standing_still(d), (disk / "other").open("wb", buffering=0) as other:
+                other.write(bytes(shutil.disk_usage(disk).free))  # or less, if a background thread has just written
             with suppress(DiskFull):
                 while True:
                     d[f"large/{len(d)}"] = bytes(100_000)
