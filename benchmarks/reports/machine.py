@@ -12,6 +12,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
+import replidict
 from benchmarks.systems import etcd, hashicorp
 
 
@@ -65,7 +66,7 @@ def describe(directory: Path, peers: tuple[str, ...]) -> dict[str, object]:
     versions: dict[str, str | None] = {
         "python": " ".join([platform.python_version(), *optimizations()]),
         "sqlite": sqlite3.sqlite_version,
-        "replidict": package("replidict"),
+        "replidict": replidict.__version__,  # the metadata of an editable installation can be out of date
         "pysyncobj": package("pysyncobj"),
         "msgspec": package("msgspec"),
     }

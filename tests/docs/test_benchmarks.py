@@ -18,11 +18,12 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
+import replidict
 from benchmarks import overload
 from benchmarks.__main__ import arguments, chosen_by, default_directory, main
 from benchmarks.harness.clusters import cluster
 from benchmarks.harness.settings import complaints
-from benchmarks.reports import page
+from benchmarks.reports import machine, page
 from benchmarks.reports.results import ANY, Caveat, Note, Result, Row, load, medians
 from benchmarks.reports.terminal import plain
 from benchmarks.suite import BENCHMARKS
@@ -501,6 +502,12 @@ def test_the_page_shows_the_saved_results() -> None:
     published = {each.name for each in BENCHMARKS if each.published}
     assert page.shown_benchmarks() <= published <= saved.keys()
     assert [name for name in published if saved[name]["failed"]] == []
+
+
+def test_a_run_names_the_version_of_the_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After the version is raised for a release, the figures carry it without a new installation."""
+    monkeypatch.setattr(replidict, "__version__", "99")
+    assert machine.describe(tmp_path, peers=())["versions"]["replidict"] == "99"
 
 
 def test_a_table_names_the_release_of_each_benchmark() -> None:
