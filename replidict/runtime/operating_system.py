@@ -154,7 +154,7 @@ def count_wakeups() -> int:
 
 def thread_times() -> dict[int, float]:
     """Return the CPU time of each of the program's threads, by native id. It is empty except on Linux."""
-    times = {}
+    times: dict[int, float] = {}
     if sys.platform == "linux":
         for native_id in filter(None, (thread.native_id for thread in threading.enumerate())):
             # This is what `pthread_getcpuclockid` returns, but that may crash if the thread has just ended.
