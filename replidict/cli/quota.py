@@ -43,7 +43,7 @@ def set_quota(
     """Limit the keys under PREFIX to a SIZE such as 50MiB.
 
     MB and GB are powers of 1000, and MiB and GiB powers of 1024. Without --evict, a write that doesn't fit is refused.
-    With it, keys beyond the quota are deleted at once.
+    With it, eviction begins at once if the keys exceed the quota.
     """
     size_text = " ".join(words)
     max_bytes = bytes_of(size_text)
