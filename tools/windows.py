@@ -55,8 +55,9 @@ def main(tests: list[str]) -> int:
         install()
         ready.touch()
     settings = {"WINEPREFIX": str(FOLDER / "wine"), "WINEDEBUG": "-all", "DISPLAY": "", "PYTHONPATH": f"Z:{ROOT}"}
+    # The package isn't installed under Wine, so pytest doesn't find its plugin by itself.
     command = ["wine", str(PYTHON / "python.exe"), "-X", "utf8", "-m", "pytest", "-p", "no:cacheprovider", "-rs",
-               "-k", LEFT_OUT]  # fmt: skip
+               "-p", "_replidict_pytest", "-k", LEFT_OUT]  # fmt: skip
     with subprocess.Popen(
         [*command, *(tests or SUITE)],
         cwd=ROOT,
