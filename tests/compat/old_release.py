@@ -25,6 +25,7 @@ COMMITS = {
     "0.7.0": "45445fc666e2ced271f4ca2478e7c25ba9435742",
     "0.8.0": "a622ee455aecb02e72a2762b58f605cb85b332d4",
     "0.9.0": "6989405b05ac00dbd7446bdf2b4de3a62fb5aa06",
+    "1.0.0": "7d4c6396ea073f4315e9c075a5876350f98d336a",
 }
 PEERS = [release for release, level in EARLIER_LEVELS.items() if level >= OLDEST.level]
 """The releases that form a cluster with this one."""
