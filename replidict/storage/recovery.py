@@ -2,7 +2,7 @@
 
 This is like etcd's `--force-new-cluster` or the `peers.json` of HashiCorp's Raft, and nearly as dangerous: entries
 that only the lost nodes had are gone. If these nodes come back, the founder tells them to stop (see
-`raft.elections`). If the founder can't reach them and they form a majority, they may keep the old cluster running.
+`raft.superseded`). If the founder can't reach them and they form a majority, they may keep the old cluster running.
 
 Rules:
 

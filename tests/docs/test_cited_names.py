@@ -48,7 +48,7 @@ def test_cited_functions_exist(page, heading, folder):
 
 def test_a_missing_function_is_noticed():
     """`is_defined` is false for a method that only another class in the same file has."""
-    assert not is_defined("replidict/raft/elections.py::LeaderDeath.see_term")
+    assert not is_defined("replidict/raft/leader_death.py::LeaderDeath.see_term")
 
 
 def test_cited_mutants_exist():

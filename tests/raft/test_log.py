@@ -8,7 +8,8 @@ import pytest
 from replidict.errors import StorageError
 from replidict.fsm import commands as cmd
 from replidict.messages.peer_messages import AppendEntries, AppendReply, CommitTo, Propose
-from replidict.raft.replication import COMMIT_DELAY, Forwarding
+from replidict.raft.forwarding import Forwarding
+from replidict.raft.replication import COMMIT_DELAY
 from replidict.raft.state import QuorumRounds, Role
 from tests.support.raft_parts import FIGURE_7, OPTIONS, TIMEOUT, Parts, a_node, entries
 

@@ -16,7 +16,7 @@ from replidict.messages.peer_messages import (
     SnapshotReply,
     VoteReply,
 )
-from replidict.raft.outbox import ReplicatedLog
+from replidict.raft.replicated_log import ReplicatedLog
 from tests.support.raft_parts import TIMEOUT, Parts, Recorder, a_leader, a_node, address
 
 DIGEST = DigestAt(2, b"digest")

@@ -19,7 +19,8 @@ from replidict.messages.peer_messages import (
     ProposeRefused,
 )
 from replidict.raft import replication
-from replidict.raft.replication import COMMIT_DELAY, Forwarding
+from replidict.raft.forwarding import Forwarding
+from replidict.raft.replication import COMMIT_DELAY
 from tests.support.raft_parts import OPTIONS, TIMEOUT, Parts, a_leader, a_node, entries
 
 HEARTBEAT = OPTIONS.heartbeat

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from replidict.options import Options
 from replidict.raft.failure_tolerance import tolerated
-from replidict.raft.replication import Follower
+from replidict.raft.follower import Follower
 from tests.simulator.autopilot_scenarios import start
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import leader, put, until, wait_for_leader

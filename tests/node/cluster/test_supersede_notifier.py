@@ -19,7 +19,7 @@ from replidict.client.rpc import Client
 from replidict.messages.client_messages import SupersedeRequest
 from replidict.messages.peer_messages import NUMBER_MAX
 from replidict.node.cluster import supersede_notifier
-from replidict.raft import elections
+from replidict.raft import superseded
 from replidict.runtime import fork_hooks
 from tests.support.clusters import (
     Dict,
@@ -86,7 +86,7 @@ def old(tmp_path: Path, stack: ExitStack) -> OldCluster:
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let an old member stop after one second without a leader, instead of five."""
-    monkeypatch.setattr(elections, "LEADERLESS_TIMEOUTS", 2)
+    monkeypatch.setattr(superseded, "LEADERLESS_TIMEOUTS", 2)
 
 
 def logged(caplog: pytest.LogCaptureFixture, level: int, *words: str) -> list[str]:

@@ -14,10 +14,10 @@ E5   A snapshot is acknowledged even if it can't be loaded: `InstallSnapshot._in
 E6   An older snapshot sets a follower back: `InstallSnapshot._already_in_log`.
 E7   A command that raises is applied twice, or stops every node: rule 2 of `fsm.state_machine`.
 E8   Several members can change at once, and changes are forgotten after a restart: `raft.reconfiguration`.
-E9   A deposed leader considers itself the leader for 30 s: rule 6 of `Elections`.
+E9   A deposed leader considers itself the leader for 30 s: rule 6 of `raft.elections`.
 E10  Some callbacks are never called: rules 2 to 5 of `local_copy.proposals`.
 E11  A command may be committed although its error is `LEADER_CHANGED`: there is no such answer.
-E12  Votes are counted, not voters, and a healthy leader is deposed: rules 3 to 5 of `Elections`.
+E12  Votes are counted, not voters, and a healthy leader is deposed: rules 3 to 5 of `raft.elections`.
 E13  Methods are identified by their position in a list: commands have tags that never change.
 E14  Without a password, data from any connection is unpickled: typed messages, and only after authentication.
 E15  Reading the log copies its tail: `storage.log`.

@@ -6,8 +6,8 @@ from replidict.local_copy import proposals
 from replidict.messages.peer_messages import ConfirmLeader
 from replidict.raft.duplicates import Duplicates
 from replidict.raft.engine import Engine
+from replidict.raft.follower import Follower
 from replidict.raft.outbox import Outbox
-from replidict.raft.replication import Follower
 from tests.simulator import connection_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 

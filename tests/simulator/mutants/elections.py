@@ -9,7 +9,7 @@ from replidict.local_copy import reads
 from replidict.messages.peer_messages import AppendEntries, ConfirmLeader, ReadIndexReply, ReadIndexRequest, VoteReply
 from replidict.options import CLOCK_DRIFT
 from replidict.raft import elections, outbox, read_index, replication
-from replidict.raft import elections as raft_elections
+from replidict.raft.leader_death import LeaderDeath
 from replidict.raft.peer import Peer
 from replidict.raft.state import Role
 from replidict.storage.log import CachedLog
@@ -272,21 +272,21 @@ def fresh_when_applied() -> Replacements:
 def evidence_that_the_leader_died() -> Replacements:
     """When the leader is killed, its followers wait for the election timeout."""
 
-    def on_closed(self: raft_elections.LeaderDeath, peer: Peer, may_hold_lease: bool) -> None:
+    def on_closed(self: LeaderDeath, peer: Peer, may_hold_lease: bool) -> None:
         pass
 
-    yield raft_elections.LeaderDeath, "on_closed", on_closed
+    yield LeaderDeath, "on_closed", on_closed
 
 
 @mutant("thesis 4.2.3", scenario=failover_scenarios.a_leader_that_loses_its_connections_leads_on)
 def a_refusal_beside_the_end_of_a_connection() -> Replacements:
     """A leader is deposed because its connections were closed, although it is alive."""
 
-    def on_closed(self: raft_elections.LeaderDeath, peer: Peer, may_hold_lease: bool) -> None:
+    def on_closed(self: LeaderDeath, peer: Peer, may_hold_lease: bool) -> None:
         if peer.address == self._state.leader:
             self._elections.leader_died()
 
-    yield raft_elections.LeaderDeath, "on_closed", on_closed
+    yield LeaderDeath, "on_closed", on_closed
 
 
 @mutant("thesis 4.2.3", scenario=failover_scenarios.who_alone_is_refused_disturbs_nobody)
@@ -306,8 +306,8 @@ def a_voter_believes_its_own_eyes() -> Replacements:
 def no_evidence_against_a_lease() -> Replacements:
     """Voters to which a leader seems dead elect a new one while the old one holds a lease."""
 
-    def on_closed(self: raft_elections.LeaderDeath, peer: Peer, may_hold_lease: bool) -> None:
+    def on_closed(self: LeaderDeath, peer: Peer, may_hold_lease: bool) -> None:
         original(self, peer, False)
 
-    original = raft_elections.LeaderDeath.on_closed
-    yield raft_elections.LeaderDeath, "on_closed", on_closed
+    original = LeaderDeath.on_closed
+    yield LeaderDeath, "on_closed", on_closed

@@ -14,7 +14,7 @@ from replidict.local_copy import proposals
 from replidict.node.raft_node import RaftNode
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.engine import Engine
-from replidict.raft.replication import Forwarding
+from replidict.raft.forwarding import Forwarding
 from replidict.testing.simulator.network import SimulatedTransport
 from tests.simulator import scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
