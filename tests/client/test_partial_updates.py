@@ -2,14 +2,14 @@
 
 import dataclasses
 from contextlib import contextmanager, nullcontext
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from msgspec.structs import replace
 
 from replidict.errors import AccessDenied, HistoryLost, MissingRight, OutcomeUnknown, StorageError
 from replidict.fsm import commands as cmd
-from replidict.fsm.access.rights import TRANSACT_LOCK
+from replidict.fsm.access.rights import lock_of
 from replidict.fsm.values.codec import decode_key, encode, encode_key
 from replidict.local_copy.jobs import JobSpec
 from replidict.local_copy.locks import HELD, LockSpec
@@ -17,7 +17,7 @@ from replidict.local_copy.watch_history import Cursor, Interest
 from replidict.messages import copy_messages as msg
 from replidict.messages import effects as fx
 from replidict.messages.queries import Pairs
-from replidict.node.serving import chunks
+from replidict.node.serving import chunks, effect_feed
 from replidict.node.serving.effect_feed import EffectFeed
 from replidict.options import Options
 from replidict.transport.framing import WireError
@@ -30,33 +30,107 @@ MINUTE = 60_000
 
 
 @pytest.fixture
-def served():
-    with serving(history_entries=HISTORY) as served:
+def way():
+    """How the changes of `meanwhile` reach a process. `every_way` overrides this."""
+    return connected
+
+
+@pytest.fixture
+def has_token():
+    """Whether `process` has a token. `with_and_without_token` overrides this."""
+    return False
+
+
+@pytest.fixture
+def served(way):
+    """A single node, unless the processes need a follower that can be sent a snapshot."""
+    with serving(3 if way is snapshot_installed else 1, history_entries=HISTORY) as served:
+        if way is snapshot_installed:
+            served.host = next(each for each in served.cluster.machines.values() if each is not served.leader)
         served.write(*(put(key, 0) for key in ("a/1", "b/1", "a/2", "a/3", "other")))
         yield served
 
 
 @pytest.fixture
-def process(served):
+def process(served, has_token):
     """It copies the prefix "a/", and has a session."""
-    process = served.connect("a/")
+    if has_token:
+        served.write(cmd.CreateToken("wide", "wide", b"", (), ("a/", "b/", "client", "other", "q/"), None))
+    process = served.connect("a/", token_id="wide" if has_token else None)
     served.result(submit(process.copy, put("other", 1)))
     return process
 
 
-@pytest.fixture(params=["connected", "resumed", "reloaded"])
-def meanwhile(request, served):
-    """A block whose changes reach a process as they are made, from the node's history, or as a whole new copy."""
+@pytest.fixture
+def meanwhile(served, way):
+    """A block whose changes reach a process in one of the ways below. Afterwards, the process has caught up."""
 
     @contextmanager
     def block(process):
-        with nullcontext() if request.param == "connected" else served.without(process):
+        with way(served, process):
             yield
-            if request.param == "reloaded":
-                overflow_history(served)
         served.catch_up(process)
 
     return block
+
+
+def connected(served, process):
+    """The process gets the changes as they are made."""
+    return nullcontext()
+
+
+def resumed(served, process):
+    """The process reconnects, and gets the changes from the node's history."""
+    return served.without(process)
+
+
+@contextmanager
+def reloaded(served, process):
+    """The process reconnects too late for the node's history, and gets a whole new copy."""
+    with served.without(process):
+        yield
+        overflow_history(served)
+
+
+@contextmanager
+def history_dropped(served, process):
+    """The process stays connected, but doesn't read until the history has dropped a change to its keys."""
+    with starting_over(served, process), served.stalled(process):
+        yield
+        served.write(put("a/brief", 0), delete("a/brief"))
+        overflow_history(served)
+
+
+@contextmanager
+def too_many_deadlines(served, process):
+    """The process stays connected, but doesn't read until its keys have more new deadlines than the node tracks."""
+    with starting_over(served, process), served.stalled(process), patch.object(effect_feed, "RETIMED_MAX", 0):
+        yield
+        served.write(put("a/brief", 0), cmd.Expire(encode_key("a/brief"), MINUTE))
+        served.write(delete("a/brief"))
+
+
+@contextmanager
+def snapshot_installed(served, process):
+    """The process stays connected to a node that never sees the log entries."""
+    with starting_over(served, process), served.by_snapshot():
+        yield
+
+
+@contextmanager
+def starting_over(served, process):
+    """Check that a block makes the node replace the process's copy, on the same connection."""
+    connection = process.link.connection
+    with patch.object(process.copy, "on_snapshot_installed", wraps=process.copy.on_snapshot_installed) as replaced:
+        yield
+        served.catch_up(process)
+    assert replaced.called and process.link.connection is connection
+
+
+every_way = pytest.mark.parametrize(
+    "way", [connected, resumed, reloaded, history_dropped, too_many_deadlines, snapshot_installed]
+)
+with_and_without_token = pytest.mark.parametrize("has_token", [False, True], ids=["secret", "token"])
 
 
 def overflow_history(served):
@@ -97,6 +171,8 @@ def keys_read_by(cursor):
 # -- keys and watches -------------------------------------------------------------------------------------------------
 
 
+@every_way
+@with_and_without_token
 def test_the_copy_equals_its_part_of_the_dict(served, process, meanwhile):
     """It has the same values, order and deadlines. Transactions learn which keys have changed, or that any may have."""
     for operations, changed in [
@@ -105,13 +181,14 @@ def test_the_copy_equals_its_part_of_the_dict(served, process, meanwhile):
         ([cmd.OpenLease(7, MINUTE), cmd.Expiring(put("a/6", 1), None, 7)], {"a/6"}),
         ([cmd.Expire(encode_key("a/2"), MINUTE), cmd.RenewLeases([7])], set()),
         ([put("other", 2)], set()),
+        ([cmd.Expire(encode_key("a/2"), None)], set()),
         ([cmd.EndLeases([7])], {"a/6"}),
     ]:
         before = process.copy.revision
         with meanwhile(process):
             served.write(*operations)
         assert_mirrors(process, served.node, "a/")
-        assert process.copy.is_lease_open(7) == served.node.is_lease_open(7)
+        assert len(process.copy.machine.coordination.clock.leases.entries) == served.node.status().leases
         noted = process.copy.mirrored_changes.changes_after(before)
         assert noted is None or changed <= {decode_key(change.key) for change in noted}
 
@@ -163,6 +240,18 @@ def test_an_older_update_is_refused(served, process):
     with pytest.raises(WireError, match="older"):
         send(process, fx.Removed(encode_key("a/1")), index=process.copy.machine.applied_index - 1)
     assert_mirrors(process, served.node, "a/")
+
+
+@every_way
+@with_and_without_token
+def test_a_process_learns_of_new_settings(served, process, meanwhile):
+    """The dict's size limit is one of them."""
+    limits = cmd.SetLimits(dict.fromkeys(served.cluster.machines, 1_000_000))
+    old_limit = served.node.machine.size_limit
+    with meanwhile(process):
+        served.node.call(lambda: served.node.engine.propose(cmd.encode(limits)))
+        served.write(put("other", 2))
+    assert process.copy.machine.size_limit == served.node.machine.size_limit != old_limit
 
 
 def test_an_answer_may_bring_new_settings_and_a_new_time(process):
@@ -221,7 +310,7 @@ def test_a_watch_is_woken_if_the_node_has_lost_its_files(process):
     assert cursor.wake.called and isinstance(process.copy.read_only, StorageError)
 
 
-def test_a_watch_gets_each_change_once_or_learns_of_its_loss(served, process):
+def test_a_watch_gets_each_change_once(served, process):
     """It is woken at once, continues after a reconnect, and keeps up with the revision while other keys change."""
     wake = Mock()
     served.write(put("b/1", 1))
@@ -234,11 +323,25 @@ def test_a_watch_gets_each_change_once_or_learns_of_its_loss(served, process):
     wake.reset_mock()
     served.result(submit(process.copy, put("b/3", 1)))
     assert wake.called and keys_read_by(cursor) == ["b/3"]
-    with served.without(process):
-        served.write(put("b/4", 1))
-        overflow_history(served)
-    with pytest.raises(HistoryLost):
-        cursor.read()
+
+
+@every_way
+@with_and_without_token
+def test_a_watch_misses_no_change_in_silence(served, process, meanwhile, way):
+    """If the node no longer has a change, the watch is told, and can go on from the copy's revision."""
+    cursor = process.copy.cursor(Interest(prefix="b/"), Mock())
+    served.catch_up(process)
+    with meanwhile(process):
+        served.write(put("b/2", 1))
+    assert cursor.wake.called
+    if way in (reloaded, history_dropped, snapshot_installed):
+        with pytest.raises(HistoryLost):
+            cursor.read()
+        cursor.restart(process.copy.revision)
+    else:
+        assert keys_read_by(cursor) == ["b/2"]
+    served.result(submit(process.copy, put("b/3", 1)))
+    assert keys_read_by(cursor) == ["b/3"]
 
 
 def test_a_watch_catches_up_with_more_than_its_own_history_holds(served, process):
@@ -311,16 +414,30 @@ def test_a_process_can_be_used_before_its_first_update(served, monkeypatch):
     assert_mirrors(process, served.node, "b/1")
 
 
-def test_a_key_is_copied_for_as_long_as_it_is_pinned(served, process, meanwhile):
+@every_way
+@with_and_without_token
+def test_a_pinned_key_follows_the_dict(served, process, meanwhile):
+    """It gets a lease and a deadline, stays while other keys change, and is removed."""
+    process.copy.pin(encode_key("b/2"))
+    served.catch_up(process)
+    for operations in [
+        [cmd.OpenLease(7, MINUTE), cmd.Expiring(put("b/2", 1), None, 7)],
+        [put("other", 2)],
+        [cmd.Expire(encode_key("b/2"), MINUTE // 2)],
+        [delete("b/2")],
+    ]:
+        with meanwhile(process):
+            served.write(*operations)
+        assert_mirrors(process, served.node, "a/", "b/2")
+
+
+def test_a_key_is_copied_for_as_long_as_it_is_pinned(served, process):
     """That begins with the next write. The end of a pin spares a key that has another pin, or a copied prefix."""
     copy = process.copy
     unpins = [copy.pin(encode_key(key)) for key in ("a/1", "b/1", "b/2")]
     copy.pin(encode_key("b/2"))
     served.result(submit(copy, put("b/2", 1)))
     assert {"b/1", "b/2"} <= copy.machine.items.keys()
-    with meanwhile(process):
-        served.write(put("b/1", 2))
-    assert copy.machine.find("b/1").value == encode(2)
     for unpin in unpins:
         unpin()
     served.until(lambda: "b/1" not in copy.machine.items, "the key is dropped")
@@ -365,14 +482,21 @@ def test_each_of_several_pins_has_its_writes_recorded(served, process):
 # -- leases, locks and queues -----------------------------------------------------------------------------------------
 
 
+def ask_for(process, spec):
+    """Request a lock or a job, without waiting for it."""
+    request = process.copy.locks.request(spec, lambda: None)
+    process.copy.locks.ask(request, spec, True)
+    return request
+
+
+@every_way
+@with_and_without_token
 def test_a_process_learns_what_it_has_lost(served, process, meanwhile):
     """It loses a lease, a lock and a job in turn, and keeps the others each time."""
     copy = process.copy
     served.write(cmd.PutJob("q/", encode(1), 0, 0))
     lease, _ = copy.leases.ask(60.0)
-    spec = JobSpec("q/", 60.0)
-    job = copy.locks.request(spec, lambda: None)
-    copy.locks.ask(job, spec, True)
+    job = ask_for(process, JobSpec("q/", 60.0))
     lock = hold_lock(served.cluster, process)
     served.until(lambda: job.state is HELD, "it has the job")
     for operation, expected in [
@@ -385,7 +509,9 @@ def test_a_process_learns_what_it_has_lost(served, process, meanwhile):
             served.write(operation)
         assert [not lease.lost.is_set(), lock.state is HELD, job.state is HELD] == expected
         assert copy.has_job(job.number) == expected[-1]
-    assert job.taken == copy.why_taken_away(job.number) == served.node.why_taken_away(job.number)
+    reason = served.host.node.why_taken_away(job.number)  # a snapshot doesn't have it
+    assert copy.why_taken_away(job.number) == reason
+    assert job.taken == (reason or "it was cancelled, ran out of time, or its key was changed")
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
@@ -399,17 +525,36 @@ def test_a_short_lease_is_renewed_in_time(served, process, is_busy):
     assert process.copy.leases.remaining(lease) and served.node.is_lease_open(lease.id)
 
 
-def test_a_waiting_request_outlasts_a_reconnect(served, process):
-    """It gets the lock when the holder's lease ends."""
-    served.write(cmd.OpenLease(7, MINUTE), cmd.Acquire("l", 1, 7, False, 0, True, "", ""))
-    spec = LockSpec("l", 60.0, False, 0, "")
-    request = process.copy.locks.request(spec, lambda: None)
-    process.copy.locks.ask(request, spec, True)
+@pytest.mark.parametrize("when", ["meanwhile", "afterwards"])
+@every_way
+@with_and_without_token
+def test_waiting_requests_are_granted(served, process, meanwhile, when):
+    """One gets a lock when the holder's lease ends, and the other gets a new job."""
+    served.write(cmd.OpenLease(7, MINUTE), cmd.Acquire("a/lock", 1, 7, False, 0, True, "", ""))
+    requests = [ask_for(process, LockSpec("a/lock", 60.0, False, 0, "")), ask_for(process, JobSpec("q/", 60.0))]
     served.wait(AT_ONCE)
-    with served.without(process):
-        assert request.state is not HELD
-    served.write(cmd.EndLeases([7]))
+    grants = [cmd.EndLeases([7]), cmd.PutJob("q/", encode(1), 0, 0)]
+    with meanwhile(process):
+        served.write(put("other", 2))
+        assert not any(request.state is HELD for request in requests)
+        if when == "meanwhile":
+            served.write(*grants)
+    if when == "afterwards":
+        served.write(*grants)
+    served.until(lambda: all(request.state is HELD for request in requests), "both are granted", AT_ONCE)
+
+
+@every_way
+@with_and_without_token
+def test_a_request_in_flight_is_granted_and_then_followed(served, process, meanwhile):
+    """The cluster applies it before the process has heard of its outcome, or of its lease."""
+    request = ask_for(process, LockSpec("a/lock", 60.0, False, 0, ""))
+    process.copy.step()
+    with meanwhile(process):
+        served.until(lambda: served.node.status().locks, "the cluster has granted it")
     served.until(lambda: request.state is HELD, "it has the lock", AT_ONCE)
+    served.write(cmd.BreakLock(request.name, request.token))
+    served.until(lambda: request.state is not HELD, "it has lost the lock", AT_ONCE)
 
 
 def test_the_reason_for_the_loss_of_a_job_is_kept(process):
@@ -421,6 +566,8 @@ def test_the_reason_for_the_loss_of_a_job_is_kept(process):
     assert process.copy.locks.standing_of(5, None).taken_away == "it was cancelled"
 
 
+@every_way
+@with_and_without_token
 def test_a_destroyed_queue_is_no_longer_known(served, process, meanwhile):
     """So its next use creates it again."""
     served.write(cmd.AdoptEntries("q/", True))
@@ -433,12 +580,19 @@ def test_a_destroyed_queue_is_no_longer_known(served, process, meanwhile):
     assert "q/" not in process.copy.known_series
 
 
-def test_a_process_knows_the_locks_of_transactions(served, process):
+@every_way
+@with_and_without_token
+def test_a_process_knows_the_locks_of_transactions(served, process, meanwhile):
     """Its own transactions must queue for them, or one that keeps losing conflicts would never get its turn."""
-    name = TRANSACT_LOCK + "k"
-    served.write(cmd.OpenLease(7, MINUTE), cmd.Acquire(name, 1, 7, False, 0, True, "", ""))
-    served.catch_up(process)
-    assert [*process.copy.lock_names] == [name]
+    names = [lock_of("a/1"), lock_of("a/2")]
+    served.write(cmd.OpenLease(7, MINUTE))
+    with meanwhile(process):
+        for request, name in enumerate([*names, "a/ordinary"], 1):
+            served.write(cmd.Acquire(name, request, 7, False, 0, True, "", ""))
+    assert sorted(process.copy.lock_names) == names
+    with meanwhile(process):
+        served.write(cmd.EndLeases([7]))
+    assert not process.copy.lock_names
 
 
 # -- short steps ------------------------------------------------------------------------------------------------------
@@ -564,6 +718,7 @@ def token(served):
     return "id"
 
 
+@every_way
 def test_new_rights_come_with_their_keys(served, token, meanwhile):
     """The keys take their places in the dict's order."""
     process = served.connect("", token_id=token)
@@ -623,6 +778,7 @@ def test_a_token_that_ends_before_the_copy_is_shown_stops_it(served, token, has_
         copy.step()
 
 
+@every_way
 def test_a_copy_stops_when_its_token_loses_a_right(served, token, meanwhile):
     """Its keys never seem to have been deleted."""
     process = served.connect("", token_id=token)
