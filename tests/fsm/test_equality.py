@@ -7,9 +7,11 @@ import os
 import subprocess
 import sys
 import threading
+from contextvars import copy_context
 from decimal import Decimal, FloatOperation, localcontext
 from functools import cache
 from itertools import product
+from random import Random
 from typing import Any
 from unittest import mock
 from uuid import UUID, SafeUUID
@@ -18,13 +20,18 @@ from zoneinfo import ZoneInfo
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from msgspec.msgpack import Ext
+from msgspec.msgpack import encode as pack
 
 from replidict.errors import EncodingError
 from replidict.fsm.values import equality
 from replidict.fsm.values.codec import decode, encode, encode_key
 from replidict.fsm.values.decoding import MAX_DEPTH
 from replidict.fsm.values.equality import canonical_key, canonical_key_of, equal, key_at
+from replidict.runtime.long_work import on_long_work
 from tests.support.concurrency import in_threads
+from tests.support.tiers import EFFORT
+from tests.support.values import NESTED_TIME, odd_value
 
 _offsets = st.sampled_from([0, 1, 3600, -1800]).map(lambda s: dt.timezone(dt.timedelta(seconds=s)))
 _leaves = st.one_of(
@@ -281,14 +288,86 @@ def test_similar_keys_are_the_same_only_if_python_says_so() -> None:
 @pytest.mark.parametrize("is_quick", [True, False])
 def test_similar_values_are_equal_only_if_python_says_so(is_quick: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """That holds with and without the quick comparison."""
-
-    def too_deep(*arguments: object) -> None:
-        raise RecursionError
-
     if not is_quick:
-        monkeypatch.setattr("replidict.fsm.values.equality._quick", too_deep)
+        monkeypatch.setattr("replidict.fsm.values.equality._quick", _overflow)
     containers = [[], [1], [1.0], [1, 2], [2, 1], {1, 9}, {}, {1: 2}, {1: 2, 3: 4}, {3: 4, 1: 2.0}, {1: 4, 3: 2}]
     values = [(value, encode(value)) for value in [*_SIMILAR_KEYS, *containers]]
     for left, encoded in values:
         for right, other in values:
             assert equal(encoded, other) is (left == right), (left, right)
+
+
+def results_on_both_paths(fast_path, function, *arguments):
+    """Return the set of a function's results, or "refused", with and without enough stack for its fast path."""
+    results = set()
+    for path in (getattr(equality, fast_path), _overflow):
+        with mock.patch.object(equality, fast_path, path):
+            try:
+                results.add(function(*arguments))
+            except equality.Malformed:
+                results.add("refused")
+    return results
+
+
+def _overflow(data):
+    raise RecursionError
+
+
+@pytest.mark.parametrize(
+    ("left", "right", "result"),
+    [
+        pytest.param(NESTED_TIME, encode(1), "refused", id="a time in a time"),
+        pytest.param(pack(Ext(9, b"\x91" * 3000 + b"\1")), encode(1), "refused", id="deep lists in a date"),
+        pytest.param(pack(Ext(11, pack([0.5, 0, 0]))), encode(1), "refused", id="a float in a timedelta"),
+        pytest.param(b"\xd6\xff\0\0\0\1", b"\xc7\4\xff\0\0\0\1", True, id="two spellings of a timestamp"),
+        pytest.param(pack({((1,), 2): [3]}), encode({((1,), 2): [3]}), True, id="an array as the key of a map"),
+        pytest.param(b"\x82\1" + encode(float("nan")) + b"\1\2", encode({1: 2}), True, id="an overwritten NaN"),
+        pytest.param(encode(float("nan")) + b"\xc1", encode(1), False, id="garbage after a NaN"),
+    ],
+)
+def test_values_that_the_codec_never_writes(left, right, result):
+    """The holder of a token can send them, and the result must not depend on a node's stack or time zones."""
+    assert results_on_both_paths("_quick", equal, left, right) == {result}
+
+
+def test_both_paths_agree_on_any_bytes():
+    """Each random value is used as a key, and compared with what it decodes to."""
+    random = Random(0)
+    for _ in range(1000 * EFFORT):
+        odd = odd_value(random)
+        try:
+            other = encode(decode(odd))
+        except EncodingError:
+            other = encode(1)
+        assert len(results_on_both_paths("_quick", equal, odd, other)) == 1, odd
+        if other != encode("UTC") and other != encode(None):  # a str or None is its own canonical key
+            assert len(results_on_both_paths("_decode_simple_key", canonical_key, odd)) == 1, odd
+
+
+def test_deep_nesting_takes_linear_work():
+    """Otherwise, comparing a few megabytes of nested lists would keep every node busy for hours."""
+    depth = 5000
+    with mock.patch.object(equality, "encode_large", wraps=equality.encode_large) as copied:
+        assert results_on_both_paths("_quick", equal, b"\x91" * depth + encode(1), encode(1)) == {False}
+    assert max(len(part) for call in copied.call_args_list for part in call.args[0]) < depth
+
+
+def test_common_types_never_take_the_slow_path(monkeypatch):
+    """Keys with bytes, a UUID, a date or a datetime are looked up without being encoded."""
+    keys = [b"a", UUID(int=1), _NOON, _NOON.date(), _NOON.replace(tzinfo=dt.UTC)]
+    monkeypatch.delattr(equality, "fold")
+    monkeypatch.delattr(equality, "encode_key")
+    for key in keys:
+        assert canonical_key_of(key) == canonical_key(encode_key(key))
+    for value in [*keys, _NOON.time(), _NOON.replace(tzinfo=ZoneInfo("UTC"))]:
+        assert not equal(encode([value, 1]), encode([value, 2]))
+
+
+@pytest.mark.parametrize("value", [[_NOON] * 100, [()] * 100, [nest(9), *range(100)], [nest(9), *[[]] * 100]])
+def test_a_long_comparison_lets_the_node_send_heartbeats(value):
+    """That holds wherever Python code runs for each part of a value."""
+    heartbeat = mock.Mock()
+    context = copy_context()
+    context.run(on_long_work.set, heartbeat)
+    assert not context.run(equal, encode(value), encode(1))
+    assert heartbeat.call_count >= 100

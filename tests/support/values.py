@@ -1,15 +1,19 @@
-"""Hypothesis strategies for keys and values, an exact comparison, and a codec that fails."""
+"""Hypothesis strategies for keys and values, bytes that the codec never writes, and an exact comparison."""
 
 from __future__ import annotations
 
 import datetime as dt
 import struct
 from decimal import Decimal
+from random import Random
 from typing import Any
 from uuid import UUID, SafeUUID
 from zoneinfo import ZoneInfo
 
 from hypothesis import strategies as st
+from msgspec import Raw
+from msgspec.msgpack import Ext
+from msgspec.msgpack import encode as pack
 
 LONGEST = dt.timedelta(hours=23, minutes=59)
 offsets = st.builds(dt.timezone, st.timedeltas(-LONGEST, LONGEST))
@@ -64,6 +68,36 @@ values = st.recursive(
     ),
     max_leaves=15,
 )
+
+
+TIME_IN_UNKNOWN_ZONE = Ext(10, pack([1, 0, 0, 0, 0, "No/Where"]))
+NESTED_TIME = pack(Ext(10, pack([TIME_IN_UNKNOWN_ZONE])))
+"""Comparing this value stops a node of release 1.0.0."""
+
+_MOMENT = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)  # msgspec encodes it as a MessagePack timestamp
+_PICKLED_MOMENT = _MOMENT.__reduce__()[1][0]
+_ODD_LEAVES = [0, 1, 1.0, True, None, "UTC", float("nan"), _MOMENT, _PICKLED_MOMENT, TIME_IN_UNKNOWN_ZONE]
+_VALID_FIELDS = {8: [2020, 1, 1, 0, 0, 0, 0, 0, [0]], 9: [2020, 1, 1], 10: [1, 0, 0, 0, 0, None], 11: [1, 0, 0]}
+
+
+def odd_value(random: Random, depth: int = 3) -> bytes:
+    """Return well-formed MessagePack that the codec may never write."""
+    if random.random() < 0.01:
+        return b"\x91" * 1200 + odd_value(random, 0)  # nested lists
+    if not depth or random.random() < 0.3:
+        return pack(random.choice(_ODD_LEAVES))
+    parts = [Raw(odd_value(random, depth - 1)) for _ in range(random.choice([1, 1, 2, 4]))]
+    match random.choice(["list", "map", "extension", "time"]):
+        case "map" if len(parts) > 1:  # its keys may be repeated or unhashable
+            return bytes([0x80 + len(parts) // 2]) + b"".join(parts)
+        case "extension":
+            return pack(Ext(random.randint(1, 14), pack(random.choice([parts, parts, parts[0]]))))
+        case "time":
+            code = random.choice([*_VALID_FIELDS])
+            fields = _VALID_FIELDS[code].copy()
+            fields[random.randrange(len(fields))] = random.choice([*parts, TIME_IN_UNKNOWN_ZONE])
+            return pack(Ext(code, pack(fields)))
+    return pack(parts)
 
 
 def exactly_equal(a: Any, b: Any) -> bool:
