@@ -9,7 +9,8 @@ Rules:
 2. The state machine decides what a batch may do, by the token of its session. So the node must only make sure that the
    session is that of the connection's token. A session never changes its owner, and its number is never used again.
 3. Commands are encoded anew, because nodes judge log entries by their first bytes. An operation with a key or value
-   that no program could have encoded is replaced, so that it doesn't reach the log.
+   that no program could have encoded is replaced, so that it doesn't reach the log. So is one above the cluster's
+   feature level, which would stop the members of earlier releases.
 4. All processes of a token share an `Allowance` for what they make the node hold. One that asks for more is
    disconnected. Nothing is given back to the allowance until the process has read the answer.
 5. A full connection may hold several large values. So while a token has `BACKLOGS_MAX` of them, its other processes get
@@ -365,6 +366,8 @@ class TokenFeed(EffectFeed):
             raise WireError("protocol", "it has sent an invalid batch: too large, or with a bad sequence number")
         if not self._owns_session(command):
             return None
+        if not self.has_begun and any(map(self._is_too_new, with_keep_alive(command.operations))):
+            return None  # this node may only be behind, and the process sends the batch again
         batch_id = command.session, command.sequence
         if batch_id not in self._awaited_commands:  # a resent batch adds no ids
             leases, requests = cmd.opened_by(command.operations)
@@ -399,8 +402,15 @@ class TokenFeed(EffectFeed):
             self._notify()
         return False
 
+    def _is_too_new(self, operation: cmd.Operation) -> bool:
+        return operation.needed_level() > self._machine.level
+
     def _checked(self, operation: cmd.Operation) -> cmd.Operation:
-        """Return the operation, or a `RefusedWrite` in its place if it has an invalid key or value."""
+        """Return the operation, or a `RefusedWrite` in its place if it must not reach the log (rule 3)."""
+        if self._is_too_new(operation):
+            return cmd.RefusedWrite(
+                f"NotCommitted: the cluster has not reached feature level {operation.needed_level()}"
+            )
         try:
             check_encoded(operation, self._options)
         except EncodingError as error:

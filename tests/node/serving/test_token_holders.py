@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 import threading
 from contextlib import ExitStack
@@ -78,6 +79,24 @@ def test_no_query_of_a_token_falls_through(d, monkeypatch):
     for query in (q.Pairs(None), q.Count(b"")):
         with pytest.raises(AccessDenied):
             token_answers.answer_for(access, copy_of(d), query)
+
+
+def test_an_operation_above_the_feature_level_does_not_reach_the_log(tmp_path):
+    """A member of an earlier release would stop at it. The rest of its batch is applied."""
+    [address] = free_addresses(1)
+    options = dataclasses.replace(QUICK, max_feature_level=5)
+    put = cmd.Put(encode_key("own/a"), encode(1))
+    too_new = [
+        cmd.SetQuota("own/", 1, False),
+        cmd.Fenced("own/l", 1, cmd.Transact([], [cmd.DatedPut(put, 1, None, 1)])),
+    ]
+    with (
+        ReplicatedDict(tmp_path, address=address, secret=SECRET, options=options) as node,
+        holder_of(node, node.create_token("app", write="own/")) as holder,
+    ):
+        holder.connect(EVERYTHING).open_session()
+        refusal = "NotCommitted: the cluster has not reached feature level 6"
+        assert holder.write(*too_new, put) == [refusal, refusal, 1]
 
 
 def test_tokens_are_created_listed_and_revoked(any_dict):
