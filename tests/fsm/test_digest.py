@@ -18,7 +18,8 @@ from replidict.fsm.loaded_state import LoadedState
 from replidict.fsm.outcomes import Item, Session, in_columns
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import DEFAULT_CODEC, encode, encode_key
-from tests.support.state_machine import apply_operation, histories, new_state_machine, reloaded, replay
+from tests.support.random_logs import histories
+from tests.support.state_machine import apply_operation, new_state_machine, reloaded, replay
 from tests.support.storage import put
 
 

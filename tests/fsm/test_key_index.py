@@ -441,3 +441,15 @@ def test_listing_a_large_sub_dict_does_not_wait_for_another_thread(monkeypatch: 
 
     monkeypatch.setattr(key_ranges, "_existing_items", list_meanwhile)
     assert [len(items_under(machine, "s"))] == lengths
+
+
+def test_an_index_that_is_built_while_a_hidden_key_returns_has_that_key() -> None:
+    """The key was hidden for a `Tick` that was lost with its leader. Transactions check their ranges with the index, so
+    this member would otherwise refuse one that the others commit."""
+    for line in itertools.count():
+        machine = machine_after(cmd.Expiring(put("a", 1), 10, None))
+        assert machine.hide_expired(10)
+        keep_the_key = partial(perform, machine, cmd.Expire(encode_key("a"), None))
+        if not interrupt_at_line(line, keep_the_key, partial(key_ranges.count_keys, machine, "a")):
+            break
+        assert indexed(machine) == (["a"], [])

@@ -7,10 +7,7 @@ from itertools import chain
 from random import Random
 from typing import Any
 
-from hypothesis import strategies as st
-
 from replidict.fsm import commands as cmd
-from replidict.fsm.key_range import KeyRange
 from replidict.fsm.loaded_state import LoadedState
 from replidict.fsm.outcomes import BatchApplied, Changes, Outcome, Refusal
 from replidict.fsm.state_machine import StateMachine
@@ -77,81 +74,6 @@ def reloaded(machine: StateMachine, order: Random | None = None, replaces: State
     )  # fmt: skip
     again.restore(state)
     return again
-
-
-_keys = st.sampled_from([1, True, 1.0, "a", "b", (1, "x"), (True, "x"), None]).map(encode_key)
-_values = st.sampled_from([0, 1, True, "v", [1], None]).map(encode)
-_garbage = st.one_of(st.binary(max_size=6), st.sampled_from([b"", b"\xc1", encode([1]), encode(float("nan")), b"\xc4"]))
-_any_keys = st.one_of(_keys, _keys, _keys, _garbage)
-_numbers = st.integers(0, 6)
-_bounds = st.sampled_from(["", "a", "b"])
-_ranges = st.builds(KeyRange, _bounds, _bounds, st.none() | _bounds)
-_increments = st.builds(cmd.Increment, _any_keys, st.one_of(_values, _garbage), _values)
-_operations: st.SearchStrategy[cmd.Operation] = st.one_of(
-    st.builds(cmd.Put, _any_keys, _values),
-    st.builds(cmd.Put, _keys, _values),
-    st.builds(cmd.Add, _any_keys, _values),
-    st.builds(cmd.SetDefault, _any_keys, _values),
-    st.builds(cmd.Delete, _any_keys),
-    st.builds(cmd.Pop, _any_keys),
-    st.builds(cmd.PopItem),
-    st.builds(cmd.Update, st.lists(st.tuples(_keys, _values), max_size=4)),
-    st.builds(cmd.Update, st.lists(st.tuples(_any_keys, _values), max_size=4)),
-    st.builds(cmd.Clear),
-    st.builds(cmd.DeletePrefix, st.sampled_from(["", "a", "b"])),
-    st.builds(cmd.CompareAndSet, _any_keys, st.one_of(_values, _garbage), _values),
-    _increments,
-    st.builds(cmd.IncrementExpiring, _any_keys, st.one_of(_values, _garbage), _values, st.integers(1, 9)),
-    st.builds(
-        cmd.Transact,
-        st.lists(st.tuples(_any_keys, st.none() | st.integers(0, 12)), max_size=1),
-        st.lists(
-            st.one_of(
-                st.builds(cmd.Put, _any_keys, _values),
-                st.builds(cmd.Delete, _keys),
-                _increments,
-                st.builds(cmd.Rewrite, _any_keys, _values),
-            ),
-            max_size=4,
-        ),
-        st.none() | st.integers(0, 12),
-    ),
-    st.builds(
-        cmd.TransactUnder,
-        st.just([]),
-        st.lists(st.builds(cmd.Put, _any_keys, _values), max_size=2),
-        ranges=st.lists(st.tuples(_ranges, st.integers(0, 2), st.integers(0, 3)), max_size=2),
-        read_at=st.integers(0, 12),
-    ),
-    st.builds(cmd.Replace, _any_keys, _values, st.integers(0, 12)),
-    st.builds(cmd.Remove, _any_keys, st.integers(0, 12), st.booleans()),
-    st.builds(cmd.Take, st.none() | _any_keys),
-)
-_commands = st.one_of(
-    st.builds(cmd.Batch, st.integers(1, 3), _numbers, _numbers, st.lists(_operations, max_size=5)).map(cmd.encode),
-    st.builds(cmd.OpenSession, st.just(NONCE)).map(cmd.encode),
-    st.just(cmd.NO_OP),
-    st.just(cmd.encode(cmd.Configuration(["a:1"], []))),
-)
-
-
-@st.composite
-def histories(draw: st.DrawFn) -> list[bytes]:
-    """Commands that are mostly in sequence, with retries, gaps and nonsense in between."""
-    sequences = {1: 0, 2: 0, 3: 0}
-    history = [cmd.encode(cmd.OpenSession(NONCE))] * draw(st.integers(1, 3))
-    for _ in range(draw(st.integers(0, 25))):
-        if draw(st.integers(0, 4)) == 0:
-            history.append(draw(_commands))
-            continue
-        session = draw(st.integers(1, 3))
-        sequences[session] += 1
-        operations = draw(st.lists(_operations, min_size=1, max_size=4))
-        sequence = sequences[session]
-        history.append(batch(sequence, *operations, session=session, acknowledged=max(0, sequence - 3)))
-        if draw(st.integers(0, 4)) == 0:
-            history.append(history[-1])
-    return history
 
 
 def replay(history: Sequence[bytes], machine: StateMachine | None = None) -> StateMachine:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from functools import cache
 from random import Random
 from typing import Any
 
@@ -38,6 +39,8 @@ KEYS = ["own/a", "own/b", "own/q/0000000000000001", "own/q/0000000000000002", "o
 KEYS += ["other/a", "other/q/0000000000000001", "own/\ud800", None, 7, (1, "own/")]
 MALFORMED = [b"", b"\xc1", b"\xa5own/", b"\xd9\x05own/a", b"\x91" * 2000, b"\xd4\x63\x00"]
 
+_type_info = cache(mi.type_info)
+
 
 class Generator:
     """Makes random instances of message types. `numbers` are the ids of things that belong to others."""
@@ -45,12 +48,9 @@ class Generator:
     def __init__(self, seed: int, numbers: list[int]) -> None:
         self.random = Random(seed)
         self._numbers = numbers
-        self._infos: dict[Any, mi.Type] = {}
 
     def make(self, kind: Any) -> Any:
-        if kind not in self._infos:
-            self._infos[kind] = mi.type_info(kind)
-        return self._make(self._infos[kind], "")
+        return self._make(_type_info(kind), "")
 
     def _make(self, info: mi.Type, name: str) -> Any:
         choice = self.random.choice
