@@ -24,7 +24,7 @@ from typing import NoReturn, TypeAlias, TypeVar
 
 from typing_extensions import override
 
-from replidict.errors import HistoryLost, StorageError, raise_copy
+from replidict.errors import EntryFailed, HistoryLost, StorageError, raise_copy
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.guard import TokenGuard
 from replidict.fsm.digest import NoDigest
@@ -144,11 +144,13 @@ class Replay(StateMachine):
 
     def before_rise(self) -> Replay:
         """Return this revision as it was before the feature level rose, so that the previous release can open it."""
-        if self.rose_at is None:
-            return self
+        return self if self.rose_at is None else self.before(self.rose_at)
+
+    def before(self, index: int) -> Replay:
+        """Discard this state, and return the one just before a log entry."""
         self.discard()
         earlier = Replay(self.source, self._base, self._codec)
-        earlier.run(self.rose_at - 1)
+        earlier.run(index - 1)
         return earlier
 
     def discard(self) -> None:
@@ -180,6 +182,13 @@ class Replay(StateMachine):
         if self._revision == self._limit and type(operation) is cmd.FinishJob:
             raise _AtLimit  # it forgets the job before it raises the revision
         return super()._perform(operation, checks)
+
+    @override
+    def _advice_after_failure(self) -> str:
+        return (
+            f"The last revision before it is {self.settled}. If no node has got past this entry, that revision has "
+            f"every acknowledged write: restore it with --at {self.settled}, or give that revision in Python"
+        )
 
     def run(self, last: int, after_entry: Callable[[], None] | None = None) -> None:
         """Apply the log up to the index `last`, or until the last revision is complete. Raises `StorageError`."""
@@ -312,8 +321,9 @@ def best_state(source: Contents, when: When, codec: Codec, progress: Progress = 
         database = None if when is not None or has_vanished(error) else source.without_history()
         if database is None:
             raise
-        logger.warning("%s has a damaged history, so its intact database is used. See `replidict inspect`", source.name)
-    return state_at(database, None, codec, progress)
+    state = state_at(database, None, codec, progress)
+    logger.warning("%s has a damaged history, so its intact database is used. See `replidict inspect`", source.name)
+    return state
 
 
 def _may_be_in(earlier: Contents, when: When, latest: Contents) -> bool:
@@ -341,7 +351,16 @@ def _state_at_revision(source: Contents, revision: int, codec: Codec, progress: 
     if base is None:
         raise history_lost(source, codec, f"revision {revision}")
     replay = Replay(source, base, codec, progress, revision)
-    replay.run(source.reach(base.index))
+    try:
+        replay.run(source.reach(base.index))
+    except EntryFailed as error:
+        if replay.settled < revision:
+            raise
+        index = replay.applied_index + 1
+        logger.warning(
+            "the log of %s is left out from entry %d on, which fails with %r", source.name, index, error.__cause__
+        )
+        return replay.before(replay.rose_at or index)  # the entry may have left a change half done
     if replay.revision < revision:
         replay.discard()
         raise history_lost(source, codec, f"revision {revision}", replay)

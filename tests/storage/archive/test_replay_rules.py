@@ -19,6 +19,7 @@ from replidict.storage.archive.replay import TRIES, _stamps_around, best_state, 
 from replidict.storage.archive.sources import BEGINNING, Contents, Loaded
 from replidict.storage.archive.stamps import Stamp, stamped
 from replidict.storage.offline import Finding
+from tests.support.clusters import wait_until
 from tests.support.state_machine import NONCE, replay
 from tests.support.storage import put
 
@@ -371,3 +372,18 @@ def test_an_earlier_cluster_has_only_the_states_up_to_the_restore():
     latest = Archived(log, [(8, 8)])
     latest.earlier = [earlier]
     assert latest.revision(4) is None
+
+
+def test_an_entry_that_fails_ends_the_history(monkeypatch, caplog):
+    """The revision before it has none of its changes. A request for a later state fails, and names that revision."""
+    log = Log(1, 2)
+    log.write(cmd.OpenLease(1, 1000))
+    log.write(cmd.OpenLease(2, 1000), cmd.DeletePrefix("bug"))
+    log.write(put("k", 3))
+    monkeypatch.setattr("replidict.fsm.key_map.KeyMap.remove_under", lambda self, prefix: 1 / 0)
+    for when in (None, 3):
+        with pytest.raises(StorageError, match=r"entry 6 .* ZeroDivisionError.* --at 2,"):
+            best_state(Archived(log), when, DEFAULT_CODEC)
+    state = best_state(Archived(log), 2, DEFAULT_CODEC)
+    assert (state.revision, [*state.coordination.leases.open]) == (2, [1])
+    wait_until(lambda: "entry 6" in caplog.text, "the entry is not skipped in silence")
