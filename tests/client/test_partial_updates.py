@@ -730,6 +730,15 @@ def test_new_rights_come_with_their_keys(served, token, meanwhile):
         assert process.copy.prefixes == process.copy.access.write == prefixes
 
 
+def test_a_watch_gets_only_what_its_token_may_read(served, token):
+    """The node leaves out the other changes."""
+    process = served.connect(token_id=token)
+    cursor = process.copy.cursor(Interest(), Mock())
+    served.write(put("b/1", 1), put("a/1", 1))
+    served.catch_up(process)
+    assert keys_read_by(cursor) == ["a/1"]
+
+
 @pytest.mark.parametrize(("token_id", "count"), [("id", 1), (None, 2)])
 def test_a_new_node_is_told_of_as_many_leases_as_it_accepts(served, token, token_id, count, monkeypatch):
     """Only a token has a limit."""

@@ -135,7 +135,8 @@ class EffectFeeds:
                 yield from feeds
 
     def on_snapshot_installed(self) -> None:
-        """Send everything again, because the entries that led to this state are unknown."""
+        """Send everything again, because the entries that led to this state are unknown. `destroyed` needn't change,
+        since a process also forgets its streams and queues when its copy is replaced."""
         self._find_transact_locks()
         for feed in self.feeds:
             feed.begin_again()
@@ -496,10 +497,7 @@ class EffectFeed(Feed):
             return self._start_over()
         if batches or self._new_prefixes:
             self._copy_changed_at = self._machine.revision
-        streams = [self._changes_of_copy(batches)]
-        if self._new_prefixes:
-            streams += self._keys_of_new_prefixes()
-        return streams, False
+        return [self._changes_of_copy(batches), *self._keys_of_new_prefixes()], False
 
     def _start_over(self) -> tuple[list[Stream], bool]:
         """Like `_keys_of_update`, but treat everything that the process follows as unsent. The copy is replaced, unless
@@ -610,7 +608,7 @@ class EffectFeed(Feed):
         for number, is_new in watches.items():
             tap = self._watches[number]
             after = tap.revision  # `take` advances it
-            batch_numbers = range(0) if tap.first is None else tap.take()
+            batch_numbers = tap.take()
             if batch_numbers is None:  # the history has dropped changes that the watch needs
                 streams.append(iter([fx.Watching(number, history.oldest)]))
                 continue

@@ -141,6 +141,14 @@ def test_the_empty_prefix_covers_keys_of_any_type(served, reader):
     assert keys_in(reader.read()) == [2]
 
 
+def test_a_prefix_within_another_hides_no_keys(feeds, monkeypatch):
+    """A token's widened rights lead to such prefixes. The dict is searched, as if it were large."""
+    monkeypatch.setattr(chunks, "RANGES_AT_ONCE", 0)
+    reader = Reader(feeds)
+    reader.subscribe(b"a/1", b"a/")
+    assert keys_in(reader.read()) == ["a/1", "a/2"]
+
+
 def test_a_pin_ends_when_its_number_is_cancelled_or_used_again(served, reader):
     """Another pin of the same key goes on."""
     reader.subscribe(pins=[(1, "b/1"), (2, "b/1")])
@@ -173,6 +181,14 @@ def test_a_batch_is_awaited_until_its_outcome_is_final(feeds, reader):
         assert [outcome.results for outcome in reader.read()[:-1]] == sent
 
 
+def test_a_request_is_reported_with_the_outcome_of_its_batch(feeds, reader):
+    """Its lease may have been opened earlier. A report of progress doesn't make the feed forget either."""
+    reader.feed.accept(cmd.Batch(BATCH.session, BATCH.sequence, 0, [acquire("lock", 5)]), b"")
+    feeds.on_outcome(BatchApplied(BATCH.session, BATCH.sequence, [None]))
+    reader.feed.report_progress()
+    assert kinds_of(reader.read()) == [fx.Standing, fx.BatchOutcome, fx.Progress]
+
+
 def test_a_resent_batch_is_answered_on_the_newer_connection(feeds, reader):
     """The end of the older connection doesn't change that."""
     older = Reader(feeds)
@@ -188,8 +204,8 @@ def test_progress_is_reported_now_and_at_the_index_that_was_asked_for(served, re
     machine = served.node.machine
     served.write(put("other", 1))
     index = machine.applied_index
-    for expected in [index], []:
-        reader.feed.report_progress(index + 2)
+    for wanted_index, expected in (index + 2, [index]), (0, []):
+        reader.feed.report_progress(wanted_index)
         reader.wake()
         assert [progress.index for progress in reader.read()] == expected
     for expected in [], [index + 2]:
@@ -221,6 +237,39 @@ def test_an_answer_brings_the_changes_that_have_not_woken_the_feed_yet(served, r
         assert not (tries_short_path and reader.feed.answer_at_once(GET))
         reader.feed.ask(GET)
         assert kinds_of(reader.read()) == [fx.Row, fx.Answer, fx.Progress]
+
+
+def test_a_change_during_an_update_comes_with_the_next_one(served, reader, monkeypatch):
+    """The first update takes several steps, because it has many changes to search."""
+    monkeypatch.setattr(chunks, "SEARCH_AT_ONCE", 1)
+    served.write(update("other", "a/1"))
+    reader.feed.send()
+    assert reader.feed.is_busy
+    served.write(cmd.Delete(encode_key("a/2")))
+    assert kinds_of(reader.read()) == [fx.Row, fx.Progress, fx.Removed, fx.Progress]
+
+
+def test_a_scan_that_waits_for_another_is_not_forgotten(reader):
+    """Nothing wakes the feed again for it."""
+    for number in 1, 2:
+        reader.feed.ask(msg.AskQuery(number, LISTING.query, False))
+    assert kinds_of(reader.read()).count(fx.Answer) == 2
+
+
+def test_an_answer_that_waits_for_an_entry_is_not_forgotten(served, reader):
+    """That entry needn't concern the process."""
+    reader.feed._queries._finish(fx.Answer(), served.node.machine.applied_index + 1)
+    assert not reader.read()
+    served.write(put("other", 1))
+    assert kinds_of(reader.read()) == [fx.Answer, fx.Progress]
+
+
+def test_the_first_process_learns_of_earlier_locks_of_transactions(served, feeds):
+    """The feeds don't follow the node while there are none."""
+    served.write(acquire(lock_of("a"), 5))
+    reader = Reader(feeds)
+    reader.subscribe()
+    assert reader.read()[-1].transact_locks == [lock_of("a")]
 
 
 def test_an_update_lists_the_latest_locks_of_transactions(served, reader, monkeypatch):
@@ -270,7 +319,7 @@ def test_each_watch_gets_its_own_events(served, reader, has_index, monkeypatch):
         monkeypatch.setattr(watch_history, "FEW_WATCHERS", 0)
     revision = served.node.revision
     reader.subscribe(watches=[msg.Watched(1, None, b"b/", revision, None), msg.Watched(2, None, b"c/", revision, None)])
-    reader.read()
+    assert not keys_in(reader.read(), fx.WatchEvent)
     served.write(update("b/2", "other"))
     served.write(update("c/1", "b/3"))
     reader.feed.send()
@@ -378,6 +427,14 @@ def test_a_process_may_not_let_outcomes_pile_up(feeds, reader, monkeypatch):
         reader.feed.accept(BATCH, b"")
 
 
+def test_new_deadlines_do_not_pile_up(served, reader, monkeypatch):
+    """The process gets all its keys again instead."""
+    monkeypatch.setattr(effect_feed, "RETIMED_MAX", 1)
+    served.write(expire("a/1"), expire("a/2"))
+    assert len(reader.feed._changed_keys) <= 1
+    assert reader.read()[-1].is_whole
+
+
 def test_ended_leases_and_requests_are_forgotten(served, feeds):
     """They are not reported again when the feed starts over."""
     served.write(acquire("lock", 5))
@@ -403,9 +460,9 @@ def test_a_process_that_has_gone_leaves_nothing_behind(served, feeds):
         reader.subscribe(b"a/", watches=[watch], pins=[(2, "b/1")], leases=[LEASE], requests=[(5, "lock")])
         reader.read()
     assert node.observers == (*observers, feeds)
-    for reader in readers:
-        served.write(expire("a/1"))
-        assert keys_in(reader.read()) == ["a/1"]
+    for reader, key in zip(readers, ["a/1", "a/2"], strict=True):
+        served.write(expire(key))
+        assert key in keys_in(reader.read())
         reader.feed.accept(BATCH, b"")
         reader.feed.ask(LISTING)
         reader.feed.end()
