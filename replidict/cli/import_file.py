@@ -159,7 +159,7 @@ def _encoding(name: str) -> str:
     "--format", "file_format", type=click.Choice(FORMATS), metavar="NAME",
     help="json, toml, env, etcd or consul.  [default: detect]",
 )  # fmt: skip
-@click.option("--key", type=utf8, metavar="COLUMN", help="The keys' column in CSV, TSV or a JSON array.")
+@click.option("--key", type=utf8, metavar="COLUMN", help="The keys' column in CSV, TSV or JSON records.")
 @click.option("--table", type=utf8, metavar="NAME", help="Read this table of a SQLite file.")
 @click.option("--encoding", type=_encoding, metavar="NAME", help="The file's encoding, such as cp1252, if not Unicode.")
 @as_json_option
@@ -185,7 +185,7 @@ def import_file(
     if file == "-" and sys.stdin is None:
         raise click.UsageError("standard input is closed: give a file")
     if key is not None and file_format is not None:
-        raise click.UsageError("--key detects CSV, TSV and JSON arrays without --format: give only one of them")
+        raise click.UsageError("--key detects CSV, TSV and JSON records without --format: give only one of them")
     if table is not None and file == "-":
         raise click.UsageError("--table can't read standard input: give the database's file")
     is_table = table is not None or (file != "-" and is_database(Path(file)))

@@ -158,10 +158,12 @@ def test_another_column_may_hold_the_name_of_the_keys_column(data):
 
 
 @pytest.mark.parametrize("indent", [None, 2])
-def test_a_json_array_of_records_is_a_table(node, indent):
-    """`import --key` reads a JSON array like a SQLite table: values keep their types, and so do keys without a
-    prefix."""
-    text = json.dumps([{"id": 1, "tags": ["new"]}, {"id": "b"}], indent=indent).encode()
+@pytest.mark.parametrize("is_array", [True, False])
+def test_json_records_are_a_table(node, indent, is_array):
+    """`import --key` reads a JSON array or JSON Lines like a SQLite table: values keep their types, and so do keys
+    without a prefix."""
+    records = [{"id": 1, "tags": ["new"]}, {"id": "b"}]
+    text = "\n".join(json.dumps(each, indent=indent) for each in ([records] if is_array else records)).encode()
     stdout_of(node, "import", "-", "--key", "id", given=text)
     stdout_of(node, "import", "-", "--key", "id", "--prefix", "u/", given=text)
     assert node.snapshot(linearizable=True) == {1: {"tags": ["new"]}, "b": {}, "u/1": {"tags": ["new"]}, "u/b": {}}
@@ -176,7 +178,12 @@ def test_a_json_array_of_records_is_a_table(node, indent):
         ('[{"id": 1}, {"id": 1}]', "duplicate key 1"),
         ('[{"id": 1}, 2]', "only objects"),
         ('[{"id": 1}, {"id"', "cut off"),
-        ('{"id": 1, "a": 2}\n{"id": 2, "a": 3}', "put the records into one array"),
+        ('{"users": [{"id": 1}]}', "leave out --key"),
+        ('{"uid": 1}\n{"uid": 2}', "line 1: it has no field 'id'"),
+        ('{"id": 1}\r\r{"id": null}', "line 3: the key is missing"),
+        ('{"id": 1}\n{"id": 1}', "line 2: duplicate key 1, first used on line 1"),
+        ('{"id": 1}\n7', "line 2: --key reads only objects"),
+        ('{"id": 1}\n{"id": x}\n{"id": 3}', "line 2: "),
     ],
 )
 def test_wrong_json_records_are_refused(node, text, why):

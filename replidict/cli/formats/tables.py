@@ -1,4 +1,4 @@
-"""What CSV files, JSON arrays and SQLite tables have in common: one of their columns has the keys."""
+"""What CSV files, JSON records and SQLite tables have in common: one of their columns has the keys."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from typing import Any
 
 from replidict.cli.formats.source import FileEntry, InvalidFile
 from replidict.text import brief
+
+LOOKS_LIKE_JSON = "this looks like JSON: leave out --key, or put the records into one array, as `jq -s` does"
 
 
 def name_among(present: Collection[str], name: str) -> str | None:
@@ -33,9 +35,9 @@ def no_such(what: str, name: str, present: Iterable[str]) -> InvalidFile:
     return InvalidFile(f"it has no {what} {brief(name)}.{guess} It has {listed}")
 
 
-def entry_of_row(row: dict[str, Any], column: str, text_keys: bool) -> FileEntry:
+def entry_of_row(row: dict[str, Any], column: str, text_keys: bool, line: int | None = None) -> FileEntry:
     """Take the key out of a row. With `text_keys`, an integer becomes a string. Raises `ValueError` if it has none."""
     key = row.pop(column, None)
     if key is None or (isinstance(key, str) and not key.strip()):
         raise ValueError(f"the key is missing: the column {brief(column)} is empty")
-    return FileEntry(None, str(key) if text_keys and isinstance(key, int) else key, row)
+    return FileEntry(line, str(key) if text_keys and isinstance(key, int) else key, row)
