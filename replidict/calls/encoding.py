@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain
 from typing import Any
@@ -18,6 +18,7 @@ from replidict.fsm.values.codec import (
     encode,
     encode_all,
     encode_key,
+    least_size,
     without_label,
 )
 from replidict.fsm.values.equality import find_key
@@ -65,6 +66,13 @@ def encoded_value(value: object, codec: Codec, options: Options) -> bytes:
     if len(data) > max_bytes and (size := len(without_label(data))) > max_bytes:
         raise _too_large(str(size), max_bytes)
     return data
+
+
+def refuse_if_oversized(value: object, fields: Callable[[Any], list[Any]], options: Options) -> None:
+    """Raise `EncodingError` if the built-in codec would plainly make too many bytes of a value (see `least_size`)."""
+    most = options.max_value_bytes + MEASURED_EXCESS
+    if (least := least_size(value, most, fields)) > most:
+        raise _too_large(f"at least {least}", options.max_value_bytes)
 
 
 def _too_large(size: str, max_bytes: int) -> ValueTooLarge:

@@ -467,3 +467,36 @@ def test_a_view_ends_with_its_transaction(d):
 def test_a_sub_dict_of_another_dict_is_refused(d, whole):
     with d.transaction() as t, pytest.raises(ReplidictError, match="different dicts"):
         t.sub(whole.sub("users/"))
+
+
+@dataclass
+class Grid:
+    rows: list[list[int]]
+
+
+class GridModel(pydantic.BaseModel):
+    rows: list[list[int]]
+
+
+class CachingModel(pydantic.BaseModel):
+    rows: list[list[int]] = pydantic.Field(default=[], exclude=True)
+
+
+HUGE_ROWS = [[0] * 10_000] * 10_000
+
+
+def test_an_oversized_value_is_refused_before_it_is_converted(d, monkeypatch):
+    """Converting would copy a hundred million numbers."""
+    values = {list[list[int]]: HUGE_ROWS, Grid: Grid(HUGE_ROWS), GridModel: GridModel.model_construct(rows=HUGE_ROWS)}
+    monkeypatch.delattr("replidict.calls.typed.conversion.Converter.dump")
+    for kind, value in values.items():
+        with pytest.raises(EncodingError, match="max_value_bytes"):
+            d.sub("grids/", type=kind)["a"] = value
+
+
+def test_what_is_not_stored_does_not_count_towards_the_size(d):
+    """A serializer may shorten a value, and a model may exclude a field."""
+    shortened = Annotated[GridModel, pydantic.PlainSerializer(lambda grid: {"rows": []})]
+    for kind, model in (CachingModel, CachingModel), (shortened, GridModel):
+        d.sub("grids/", type=list[kind], exact=False)["a"] = [model.model_construct(rows=HUGE_ROWS)]
+        assert d.sub("grids/", type=list[model])["a"] == [model(rows=[])]

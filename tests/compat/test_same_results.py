@@ -1,17 +1,20 @@
 """At an earlier release's level, the state machine gives the same results and digests as that release."""
 
+import pickle
 import subprocess
 import sys
+from functools import partial
 
 import pytest
+from hypothesis import given, settings
 
 from replidict import ReplicatedDict
 from replidict.version import EARLIER_LEVELS
-from tests.compat.old_release import PEERS, ROOT, sources
+from tests.compat.old_release import PEERS, PREVIOUS, ROOT, sources
 from tests.support.random_logs import random_log, replayed_by
 from tests.support.replaying import lower_limits
 from tests.support.tiers import EFFORT
-from tests.support.values import NESTED_TIME
+from tests.support.values import NESTED_TIME, fixed_zones, keys, scalars, values
 
 
 @pytest.mark.slow
@@ -29,6 +32,32 @@ def test_random_batches_with_and_without_tokens(release, monkeypatch):
             assert now == then
     for refusal in ("DictFull", "may not write", "may not use the request", "2 leases", "20 locks", "2 queues"):
         assert any(refusal in line for line in before), refusal
+
+
+COMPARE = """
+import pickle, sys
+from replidict.fsm.values.codec import encode
+from replidict.fsm.values.equality import canonical_key, canonical_key_of, equal
+examples = pickle.load(sys.stdin.buffer)
+for (key, value), (_, other) in zip(examples, examples[1:]):
+    results = [equal(encode([value, 1]), encode([each, 1.0])) for each in (value, other)]
+    print(ascii([encode({"key": [key]}), encode(value), canonical_key(encode(key)), canonical_key_of(key), results]))
+"""
+
+
+@pytest.mark.slow
+def test_bytes_keys_and_comparisons_are_those_of_the_previous_release():
+    """That holds for all types that the codec writes."""
+    examples = []
+
+    @settings(max_examples=200 * EFFORT)
+    @given(keys | scalars(fixed_zones, nan=False), values)
+    def collect(key, value):
+        examples.append((key, value))
+
+    collect()
+    compare = partial(subprocess.check_output, [sys.executable, "-c", COMPARE], input=pickle.dumps(examples))
+    assert compare(cwd=ROOT).splitlines() == compare(cwd=sources(PREVIOUS)).splitlines() != []
 
 
 STOPPED = f"""

@@ -18,6 +18,7 @@ from importlib import import_module
 from itertools import product
 from pathlib import Path
 from typing import Any
+from unittest import mock
 from uuid import UUID, SafeUUID
 from zoneinfo import ZoneInfo
 
@@ -39,9 +40,12 @@ from replidict.fsm.values.codec import (
 from replidict.fsm.values.decoding import MAX_DEPTH
 from replidict.text import brief
 from tests.support.values import (
+    any_text,
     exactly_equal,
     keys,
+    scalars,
     values,
+    zones,
 )
 
 pytz: Any = import_module("pytz")  # neither package has type hints
@@ -84,6 +88,28 @@ def test_round_trip(value: Any) -> None:
     value always gives the same bytes, even after a round trip (rule 2)."""
     assert exactly_equal(decode(encode(value)), value)
     assert encode(value) == encode(copy.deepcopy(value)) == encode(decode(encode(value)))
+
+
+_records = st.recursive(
+    scalars(zones, nan=True) | st.sampled_from([1j, (1,), {1: 2}]),
+    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(any_text, inner, max_size=4),
+    max_leaves=8,
+)
+
+
+@given(_records, st.integers(0, 300))
+def test_the_quick_copy_of_a_record_changes_no_result(record: Any, most: int) -> None:
+    """Bytes and errors are the same without it, and the caller's value stays as it was."""
+
+    def outcome() -> bytes | str:
+        try:
+            return encode([record], most)
+        except (EncodingError, Oversized) as error:
+            return repr(error)
+
+    quick = outcome()
+    with mock.patch("replidict.fsm.values.codec._copy_record", return_value=None):
+        assert outcome() == quick
 
 
 @given(keys)

@@ -259,7 +259,7 @@ def test_untrusted_values_have_the_same_json():
 
     # A truncated value, and a MessagePack extension for a date or time that contains a dict.
     for data in (encode(value)[:-1], msgspec.msgpack.encode(msgspec.msgpack.Ext(9, encode({1: padding})))):
-        with pytest.raises(EncodingError, match=r"truncated|a date or time has more than"):
+        with pytest.raises(EncodingError, match=r"truncated|Expected `array`"):
             decode_untrusted(data)
 
 
