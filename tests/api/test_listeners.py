@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import os
 import subprocess
 import sys
@@ -260,17 +261,36 @@ def test_a_forked_child_gets_no_calls(tmp_path):
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="there is no fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_fork_is_logged_once_for_each_open_listener(d, caplog):
-    """The first fork logs that children get no calls, and `catch_up` returns False there. Nothing is logged for a
-    closed listener, or for starting another program."""
+def test_a_fork_warns_once_for_each_open_listener(d, caplog, capfd):
+    """The first fork warns that children get no calls, and `catch_up` returns False there. There is no warning for a
+    closed or silenced listener, or for starting another program."""
     closed = d.on_change(repr, "closed")
     closed.close()
-    with d.on_change(repr, "open") as listener:
+    with caplog.at_level(logging.ERROR, "replidict.api.listener"):
+        silenced = d.on_change(repr, "silenced")
+    with silenced, d.on_change(repr, "open") as listener:
         subprocess.run(["true"], preexec_fn=os.getpid, check=True)
-        assert "on_change" not in caplog.text
+        assert "on_change" not in capfd.readouterr().err
         assert [in_child(listener.catch_up) for _ in range(2)] == ["False", "False"]
-    [warning] = [text for text in caplog.messages if "on_change" in text]
+    [warning] = [line for line in capfd.readouterr().err.splitlines() if "on_change" in line]
     assert "'open'" in warning and "in each child" in warning
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="there is no fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_fork_calls_no_logging_handler(any_dict, caplog, capsys):
+    """Neither the parent nor the child logs or uses `sys.stderr` in a fork, where that could deadlock."""
+    caplog.set_level(logging.DEBUG, "replidict")
+
+    def logged():
+        return [record.message for record in caplog.records if record.thread == threading.get_ident()]
+
+    with any_dict.on_change(repr), any_dict.lock("name"), any_dict.lease(60):
+        caplog.clear()
+        assert in_child(logged) == "[]"
+        assert logged() == []
+    assert capsys.readouterr().err == ""
 
 
 def test_listening_before_uwsgi_forks_is_logged(d, caplog, monkeypatch):
