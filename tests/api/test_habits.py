@@ -6,15 +6,15 @@ import asyncio
 import shelve
 import subprocess
 import sys
-import threading
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import make_dataclass
 from pathlib import Path
 
 import pytest
 
 from replidict import EncodingError, InUseError, ReplicatedDict, ReplidictError
-from tests.support.clusters import QUICK
+from tests.support.clusters import QUICK, wait_until
 
 
 @pytest.mark.parametrize(
@@ -85,23 +85,22 @@ def test_a_directory_is_opened_again(tmp_path):
     with ReplicatedDict(tmp_path, options=QUICK):
         for share in (False, True):
             with pytest.raises(InUseError, match=r"this process.*notebook.*close\(\).*share=True"):
-                ReplicatedDict(tmp_path, share=share)
+                ReplicatedDict(tmp_path, share=share, timeout=0.2)
         program = f"import replidict; replidict.ReplicatedDict({str(tmp_path)!r})"
         failed = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert "reloader" in failed.stderr and "share=True" in failed.stderr
 
 
 @pytest.mark.slow
-def test_sharing_waits_for_a_dict_that_is_about_to_be_closed(tmp_path, monkeypatch):
-    """`share=True` succeeds if another thread closes the unshared dict a moment later."""
-    monkeypatch.setattr("replidict.node.sharing.attached_runner.CLOSE_WITHIN", 60)
-    with ReplicatedDict(tmp_path, options=QUICK) as unshared:
+def test_sharing_waits_for_another_thread_to_close_the_dict(tmp_path, caplog):
+    """`share=True` logs once why it is waiting, waits on, and succeeds when the unshared dict is closed."""
+    with ThreadPoolExecutor() as pool, ReplicatedDict(tmp_path, options=QUICK) as unshared:
         unshared["a"] = 1
-        closer = threading.Timer(0.2, unshared.close)
-        closer.start()
-        with ReplicatedDict(tmp_path, share=True, timeout=60) as shared:
-            assert shared["a"] == 1
-        closer.join()
+        opening = pool.submit(ReplicatedDict, tmp_path, share=True, timeout=60)
+        wait_until(lambda: "call its close()" in caplog.text, "the reason is logged")
+    with opening.result() as shared:
+        assert shared["a"] == 1
+    assert caplog.text.count("waiting up to 60 s") == 1
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="no folder can have this name")
