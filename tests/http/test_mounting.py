@@ -52,6 +52,29 @@ def test_other_sites_can_not_write_to_the_server(d, port):
     assert d == {"k": 2}
 
 
+@pytest.mark.parametrize(
+    ("method", "mode", "content_type", "status"),
+    [
+        ("PUT", "cors", "text/plain", 204),
+        ("DELETE", "cors", "", 204),
+        ("POST", "cors", "application/json", 200),
+        ("POST", "cors", "Application/JSON; charset=utf-8", 200),
+        ("POST", "cors", "application/octet-stream", 200),
+        ("POST", "cors", "", 403),
+        ("POST", "cors", "Text/Plain; application/json", 403),
+        ("POST", "cors", "multipart/form-data; boundary=x", 403),
+        ("POST", "cors", "application/x-www-form-urlencoded", 403),
+        ("POST", "no-cors", "text/ping", 403),
+    ],
+)
+def test_other_sites_write_only_after_a_preflight(d, port, method, mode, content_type, status):
+    """The server accepts the writes that a browser sends only if a proxy has allowed them."""
+    d["k"] = 0
+    headers = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": mode, "Content-Type": content_type}
+    path = "/kv/k?increment=1" if method == "POST" else "/kv/k"
+    assert request(port, method, path, headers=headers)[0] == status
+
+
 def test_other_sites_write_with_a_token_or_through_an_application(d):
     """A mounted API leaves CORS requests to its application, and a token allows a write from anywhere."""
     foreign = {"Sec-Fetch-Site": "cross-site"}

@@ -432,23 +432,41 @@ def test_the_share_of_a_growing_prefix_does_not_shrink_between_counts(d, port, c
 
 def test_a_page_of_another_site_can_not_write(d: Dict, port: int, chromium: webdriver.Chrome) -> None:
     """The browser's own headers tell a foreign page from one of the same origin."""
-    script = "return fetch(arguments[0], {method: 'POST', mode: arguments[1]}).then(() => 0, () => 0)"
+    script = "return fetch(arguments[0], arguments[1]).then(() => 0, () => 0)"
     for host in ("localhost", "127.0.0.1"):
         chromium.get(f"http://{host}:{port}/healthz")
+        url = f"http://127.0.0.1:{port}/kv/{host}"
+        chromium.execute_script(script, f"{url}/put", {"method": "PUT", "body": "value"})
         for mode in ("cors", "no-cors"):
-            chromium.execute_script(script, f"http://127.0.0.1:{port}/kv/{host}?increment=1", mode)
-    assert d == {"127.0.0.1": 2}
+            for headers in ({}, {"Content-Type": "application/json"}):
+                options = {"method": "POST", "mode": mode, "headers": headers}
+                chromium.execute_script(script, f"{url}?increment=1", options)
+    assert d == {"127.0.0.1": 4, "127.0.0.1/put": "value"}
+
+
+PAGE_THAT_AWAITS_THE_410 = """
+function follow() {
+  const source = new EventSource("/watch?prefix=flag");
+  source.onmessage = (event) => (document.body.textContent = event.data);
+  source.onerror = () => source.readyState === EventSource.CLOSED && follow();
+  const load = async () => document.body.append(await (await fetch("/kv/flag")).text());
+  source.addEventListener("open", load, {once: true});
+}
+follow();
+"""
 
 
 @pytest.mark.exhaustive
-def test_the_manuals_page_recovers_from_a_restart(tmp_path: Path, chromium: webdriver.Chrome) -> None:
-    """The example for `EventSource` shows a change that the restarted node no longer has in its history."""
+@pytest.mark.parametrize("script", [manual_block("new EventSource"), PAGE_THAT_AWAITS_THE_410], ids=["manual", "410"])
+def test_a_page_recovers_from_a_restart(tmp_path: Path, chromium: webdriver.Chrome, script: str) -> None:
+    """A page shows a change that the restarted node no longer has in its history, whether it handles `history-lost`,
+    as the manual's example does, or only starts over when its `EventSource` is closed."""
     port = int(free_addresses(1)[0].rpartition(":")[2])
     browser = Browser(chromium)
     with ReplicatedDict(tmp_path / "d") as d:
         with serving(d, port=port):
             chromium.get(f"http://127.0.0.1:{port}/healthz")
-            chromium.execute_script(manual_block("new EventSource"))
+            chromium.execute_script(script)
             d["flag"] = "first"
             browser.shows("body", "first")
         d["flag"] = "missed"

@@ -92,7 +92,7 @@ def test_lost_history_is_reported(tmp_path: Path) -> None:
     ],
 )
 def test_a_reconnection_gets_an_event_instead_of_a_refusal(tmp_path, monkeypatch, cause, status, name):
-    """An `EventSource` that reconnects gets an event without an id. Every other client gets the status."""
+    """An `EventSource` that reconnects gets an event. Every other client gets the status."""
     monkeypatch.setattr("replidict.http.connection.CHECK_SECONDS", 1000.0)
     headers = {"Last-Event-ID": "0", "Accept": "text/event-stream"}
     others = [{"Last-Event-ID": "0"}, {"Accept": "text/event-stream"}, headers | {"Authorization": "Bearer x"}]
@@ -106,9 +106,26 @@ def test_a_reconnection_gets_an_event_instead_of_a_refusal(tmp_path, monkeypatch
         else:
             monkeypatch.setattr(f"replidict.http.{cause}", 0)
         answer, body = request(port, "GET", "/watch", headers=headers)
-        assert answer == 200 and body.startswith(f"event: {name}\ndata: ".encode()) and b"\nid:" not in body
+        assert answer == 200 and body.startswith(f"event: {name}\ndata: ".encode())
+        assert (b"\nid:" in body) == (status == 410)
         assert {request(port, "GET", "/watch?after=0", headers=other)[0] for other in others} == {status}
         assert request(port, "GET", "/kv/absent", headers=headers)[0] in (404, 503)
+
+
+@pytest.mark.parametrize("revision", [0, 1])
+def test_a_client_that_ignores_the_event_gets_the_410(tmp_path, revision):
+    """The id of `history-lost` is still the same revision. With it, lost history is a 410, but a 503 stays an event."""
+    headers = {"Last-Event-ID": str(revision), "Accept": "text/event-stream"}
+    options = Options(durability="process", history_entries=3)
+    with ReplicatedDict(tmp_path / "d", options=options) as d, serving(d) as (port, _):
+        for number in range(10):
+            d["a"] = number
+        _, body = request(port, "GET", "/watch", headers=headers)
+        headers["Last-Event-ID"] = body.decode().partition("\nid:")[2].strip()
+        assert int(headers["Last-Event-ID"]) == revision
+        assert request(port, "GET", "/watch", headers=headers)[0] == 410
+        d.close()
+        assert request(port, "GET", "/watch", headers=headers)[1].startswith(b"event: closed")
 
 
 @pytest.mark.slow
