@@ -204,6 +204,7 @@ async def write_in_async_transaction(d, timeout):
 FIRST_WRITES = {
     "set": lambda d, timeout: d.set("key", 1, timeout=timeout),
     "set after a read": lambda d, timeout: d.set("key", d.get("key", timeout=0), timeout=timeout),
+    "submit": lambda d, timeout: d.submit("key", 1).result(timeout),
     "transaction": write_in_transaction,
     "aio.transaction": lambda d, timeout: asyncio.run(write_in_async_transaction(d, timeout)),
     "transact": lambda d, timeout: d.transact(lambda t: t.set("key", 1), timeout=timeout),
@@ -226,9 +227,13 @@ def test_a_write_with_a_short_timeout_ends_the_wait_of_both_founders(
     if is_attached:
         d = opener_for(d, node_of(d).engine.state.directory, "attached", timeout=3600)()
         request.addfinalizer(d.close)
-    with suppress(NotCommitted, OutcomeUnknown, ReadTimeout):  # a busy machine may need longer
-        FIRST_WRITES[call](d, 1.0)
-    assert d.wait_ready(60)
+
+    def gets_leader():
+        with suppress(NotCommitted, OutcomeUnknown, ReadTimeout, TimeoutError):  # a busy machine may need longer
+            FIRST_WRITES[call](d, 1.5)
+        return d.status().leader
+
+    wait_until(gets_leader, "a write has ended the wait")
 
 
 def test_a_silent_peer_does_not_hold_up_closing(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -33,10 +33,10 @@ from typing import NamedTuple
 
 from replidict.errors import ReplidictError
 from replidict.local_copy.reads import Read
+from replidict.messages.client_messages import StatusAnswer
 from replidict.messages.peer_messages import AddMember, RemoveMember
 from replidict.options import Options
 from replidict.runtime.threads import Call
-from replidict.status import Status
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Disk, Machine, World
 from tests.simulator.damaged_machine import compact
@@ -133,12 +133,12 @@ class Story:
             machine.differs = True  # it may stop itself, which `_broken` reports
             machine.status_at = partial(self._status_at, machine)
 
-    def _status_at(self, asker: Machine, address: str) -> Call[Status]:
-        def answer() -> Status:
+    def _status_at(self, asker: Machine, address: str) -> Call[StatusAnswer]:
+        def answer() -> StatusAnswer:
             node = self.world.machines[address].node
             if node is None or (asker.address, address) in self._cut:
                 raise ReplidictError("no answer")
-            return node.status()
+            return StatusAnswer(1, node.status(), node.needs_leader)
 
         call = Call(answer)
         self.world.loop.after(0.01, call.run)

@@ -27,6 +27,7 @@ from pysyncobj.node import Node
 from typing_extensions import override
 
 from replidict.errors import ReplidictError
+from replidict.messages.client_messages import StatusAnswer
 from replidict.messages.peer_messages import Message, RequestVote, VoteReply
 from replidict.node.cluster import peer_lists
 from replidict.node.founder_check import TAKEN
@@ -75,16 +76,16 @@ class _Machine(Machine):
         return transport
 
 
-class _Question(Call[Status]):
+class _Question(Call[StatusAnswer]):
     """Tells the checker when a founder reads the answer."""
 
     on_read: Callable[[Status], None]
 
     @override
-    def result(self, timeout: float | None = None) -> Status:
-        status = super().result(timeout)
-        self.on_read(status)
-        return status
+    def result(self, timeout: float | None = None) -> StatusAnswer:
+        answer = super().result(timeout)
+        self.on_read(answer.status)
+        return answer
 
 
 class _Checker(Observer):
@@ -201,12 +202,12 @@ class Site(World):
         self.network.block(links)
         return links
 
-    def status_at(self, asker: Machine, asked: str) -> Call[Status]:
-        def answer() -> Status:
+    def status_at(self, asker: Machine, asked: str) -> Call[StatusAnswer]:
+        def answer() -> StatusAnswer:
             machine = self.machines.get(asked)
             if machine is None or machine.node is None or self.network.blocked[asker.address, asked]:
                 raise ReplidictError("no answer")
-            return self.rewrite(machine.node.status())
+            return StatusAnswer(1, self.rewrite(machine.node.status()), machine.node.needs_leader)
 
         def arrive() -> None:
             question.run()

@@ -7,9 +7,12 @@ from unittest import mock
 
 import pytest
 
+from replidict.messages.client_messages import StatusAnswer
+from replidict.node.founder_check import FIRST_WAIT
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.mutants.peer_lists import LIST_MUTANTS
-from tests.simulator.peer_lists import addresses, new_site, run_seed
+from tests.simulator.peer_lists import address, addresses, new_site, run_seed
+from tests.simulator.scenarios import put
 
 
 @pytest.mark.slow
@@ -47,15 +50,51 @@ def test_founders_that_all_run_are_not_delayed() -> None:
         assert site.loop.now < 1.5
 
 
-def test_a_pending_write_shortens_the_wait_to_a_third_of_its_timeout() -> None:
-    """Two of three founders wait that long, and then have a leader in time, although only one of them has a write."""
+@pytest.mark.parametrize("writer", "ab")
+@pytest.mark.parametrize("delay", [0.0, 4.0])
+@pytest.mark.parametrize(("timeout", "wait"), [(1.5, 0.0), (4.0, 2.0), (10.0, FIRST_WAIT)])
+def test_a_write_shortens_the_wait_only_when_it_is_about_to_fail(writer, delay, timeout, wait) -> None:
+    """Two of three founders wait as long as a write allows, and then have a leader in time, whichever of them has the
+    write, and however late the second one starts."""
     with new_site() as site:
-        site.open("ab", "abc")
-        site.node("a").expect_write(4.5)
-        site.wait(1.4)
+        site.open("a", "abc")
+        site.wait(delay)
+        site.open("b", "abc")
+        site.node(writer).expect_write(timeout)
+        site.wait(wait)
         assert site.node("a").engine.state.term == 0
         site.elect("ab")
-        assert site.loop.now < 2.5
+        assert site.loop.now < delay + timeout
+
+
+@pytest.mark.parametrize("failed_writes", [[], [1.0, 3.9]])
+def test_a_late_founder_waits_for_the_node_with_data(failed_writes) -> None:
+    """The first founder's requests for votes don't end the second one's wait, nor do writes that have timed out."""
+    with new_site() as site:
+        site.open("a")
+        site.crash("a")
+        site.open("b", "abc")
+        for timeout in failed_writes:
+            site.node("b").expect_write(timeout)
+        site.wait(4.0)
+        site.open("c", "abc")
+        site.wait(2.5)
+        site.open("a")
+        site.elect_nobody("bc")
+
+
+def test_any_write_on_an_earlier_release_shortens_the_wait(monkeypatch) -> None:
+    """A founder before 1.1.0 doesn't say whether its write is about to fail, so the others assume that it is."""
+    monkeypatch.setattr("tests.simulator.peer_lists.StatusAnswer", lambda *fields: StatusAnswer(*fields[:2]))
+    with new_site() as site:
+        site.open("a", "abc")
+        site.wait(4.0)
+        site.open("b", "abc")
+        site.wait(1.5)
+        assert site.node("a").engine.state.term == 0
+        write = put(site.machines[address("a")], 0)
+        site.wait(1.0)
+        assert write.answered
 
 
 @pytest.mark.slow
