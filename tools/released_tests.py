@@ -87,10 +87,25 @@ def mapped_import(module: str, alias: ast.alias, moved: dict[str, str]) -> str:
     return f"{known_as} = type('{alias.name} is gone', (), {{}})"
 
 
+def with_split_modules(source: str) -> str:
+    """Redirect `module.NAME` and `setattr(module, "NAME", ...)` if the name has moved to another module of the same
+    folder, and import that module."""
+    for statement, package, modules in re.findall(r"^(from (replidict\.\w+) import )([\w, ]+)$", source, re.MULTILINE):
+        uses = re.findall(rf'\b({modules.replace(", ", "|")})(\.|, ")(\w+)', source)
+        for module, separator, name in sorted(set(uses)):
+            homes = [home for home in definitions().get(name, ()) if home.rpartition(".")[0] == package]
+            if len(homes) == 1 and not can_import(f"{package}.{module}", name):
+                sibling = homes[0].rpartition(".")[2]
+                source = re.sub(rf"\b{module}(?={re.escape(separator)}{name}\b)", sibling, source)
+                source = source.replace(statement, f"{statement}{sibling}, ", 1)
+    return source
+
+
 def mapped(source: str, moved: dict[str, str]) -> str:
     """Return the source with the present names of internal modules, in imports and in strings."""
     names = "|".join(map(re.escape, sorted(moved, key=len, reverse=True)))
     source = re.sub(rf"\b({names})\b", lambda name: moved.get(name[0], ""), source)
+    source = with_split_modules(source)
     lines = source.split("\n")
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("replidict."):

@@ -1,14 +1,23 @@
-"""Creates and checks snapshots of the state, and creates a new node from a backup."""
+"""Creates and checks snapshots.
+
+A snapshot is the state at one applied index, as a SQLite file (Raft 7, thesis 5).
+
+Rules:
+
+1. The state is copied in a single transaction, so the node can keep writing in the meantime.
+2. Rows are copied with their checksums. A node that receives a snapshot checks every row before it installs anything,
+   so damage never spreads, wherever it came from. The same pass builds the state in memory (see `load`).
+3. A node that is at work pauses regularly while it checks rows, because its own thread needs the GIL, too. A node
+   that loads a snapshot does not: it can't take part in writes until it has finished.
+"""
 
 from __future__ import annotations
 
 import hashlib
-import shutil
 import sqlite3
 import time
-import uuid
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -21,18 +30,13 @@ from replidict.fsm import digest
 from replidict.fsm.key_map import MakeItem
 from replidict.fsm.loaded_state import LoadedState, ReplacedState
 from replidict.fsm.outcomes import Item
-from replidict.fsm.queues import Series
-from replidict.fsm.size.quotas import QUOTA_ROW, accounts_in
 from replidict.runtime.fork_hooks import pause_for_fork
-from replidict.runtime.logging_thread import Logger
-from replidict.runtime.progress import Progress, no_progress, reported, share_of
+from replidict.runtime.progress import Progress, no_progress, reported
 from replidict.storage import atomic_files, disk_space, schema
 from replidict.storage.atomic_files import connected, remove
 from replidict.storage.damage import FAILURES, damaged, is_damage
 from replidict.storage.database import path_of
-from replidict.storage.directory import FILE_NAME, Directory, InitialState, check_sqlite
-from replidict.storage.high_water_mark import HighWaterMark
-from replidict.storage.schema import Applied, Damage, Origin, format_of, has_large, has_system_rows, put_metadata
+from replidict.storage.schema import Applied, Damage, Origin, format_of, has_large, put_metadata
 from replidict.storage.state.journal import merged_queries, read_journal
 from replidict.storage.state.large_values import state_rows
 from replidict.storage.state.state_table import (
@@ -44,23 +48,6 @@ from replidict.storage.state.state_table import (
     unfinished,
 )
 from replidict.storage.write_ahead_log import immutable_uri
-from replidict.text import brief
-from replidict.version import OLDEST
-
-logger = Logger(__name__)
-
-# -- snapshot ---------------------------------------------------------------------------------------------------------
-#
-# A snapshot is the state at one applied index, as a SQLite file (Raft 7, thesis 5).
-#
-# Rules:
-#
-# 1. The state is copied in a single transaction, so the node can keep writing in the meantime.
-# 2. Rows are copied with their checksums. A node that receives a snapshot checks every row before it installs anything,
-#    so damage never spreads, wherever it came from. The same pass builds the state in memory (see `load`).
-# 3. A node that is at work pauses regularly while it checks rows, because its own thread needs the GIL, too. A node
-#    that loads a snapshot does not: it can't take part in writes until it has finished.
-
 
 AbortCheck: TypeAlias = Callable[[], None]
 """A function that is called regularly while a snapshot is being created or checked. If it raises an exception, the
@@ -294,136 +281,3 @@ def check_rows(
     hash_sum += sum(sessions) + sum(system_rows)
     actual_digest = digest.digest_of(hash_sum, applied.revision, applied.next_position)
     compare(applied, keys, len(sessions), len(system_rows), actual_digest)
-
-
-# -- restore ----------------------------------------------------------------------------------------------------------
-#
-# Creates the directory of a new node from a backup.
-#
-# Rules:
-#
-# 1. The whole backup and the target are checked before anything is changed.
-# 2. The node creates a cluster of its own, with a new cluster id and a new identity, and is its only voter. So the node
-#    and the members of the old cluster do not accept each other as peers.
-# 3. The keys, their order, their values, their revisions and the log index are taken from the backup. The log is empty.
-# 4. The sessions in the backup are dropped. They are only needed for retrying writes in the old cluster.
-# 5. New revisions and lock tokens begin far above those in the backup, because the old cluster may have used higher
-#    ones since the backup. Otherwise, for example, an ETag from the old cluster could match a different value here.
-# 6. A quota that was draining stops evicting. Otherwise the node would delete restored keys as soon as it starts.
-
-
-def restore(backup: Path, path: Path, address: str, progress: Progress = no_progress) -> int:
-    """Create a new node from a backup, and return the backup's revision. `path` is the new node's directory, and
-    `address` is its address. Raises `StorageError` if the backup can't be used, or if the directory already contains a
-    node."""
-    check_sqlite()
-    backup_info = check(backup, progress=share_of(progress, 0, 0.8))
-    if backup_info.origin is None:
-        raise StorageError(f"{backup}: not a backup, but a snapshot that one node was sending to another")
-
-    def copy_rows(db: sqlite3.Connection) -> Applied:
-        db.execute("ATTACH ? AS backup", (immutable_uri(backup),))
-        db.execute("INSERT INTO state SELECT * FROM backup.state")
-        if has_system_rows(backup_info.format):
-            db.execute("INSERT INTO kept SELECT * FROM backup.kept")
-        applied: Applied = schema.read_metadata(db.execute("SELECT name, data FROM backup.fact"))["applied"]
-        return applied
-
-    create_node(path, address, copy_rows)
-    progress(1.0)
-    return backup_info.revision
-
-
-def create_node(
-    path: Path, address: str, write_rows: Callable[[sqlite3.Connection], Applied], highest_used: int = 0
-) -> None:
-    """Create the only node of a new cluster. `write_rows` fills the tables `state` and `kept`, and describes the state.
-
-    New revisions and lock tokens begin above `highest_used`, even if that number is ahead of the clock.
-    """
-    refuse_a_node(path)
-    node_id = uuid.uuid4().hex
-    members = schema.Members(0, [address], [], {address: node_id})
-
-    def fill(db: sqlite3.Connection) -> None:
-        """Write the rows, skip the revision and other numbers ahead, and begin an empty log after the state."""
-        db.execute("BEGIN")
-        file_format = schema.FileFormat(db)
-        file_format.upgrade_to(OLDEST.level)  # not higher, because the node may be started with `max_feature_level`
-        applied = write_rows(db)
-        _stop_draining(db)
-        for (level,) in db.execute("SELECT data FROM kept WHERE name = 'level'").fetchall():
-            file_format.upgrade_to(msgspec.msgpack.decode(level, type=int))
-        revision = schema.later_number(max(applied.revision, highest_used))
-        row_count = _skip_numbers(db, highest_used)
-        applied = msgspec.structs.replace(applied, revision=revision, sessions=0, digest=b"", system_rows=row_count)
-        put_metadata(db, {
-            "applied": applied,
-            "log_start": schema.LogStart(applied.index, applied.term),
-            "vote": schema.Vote(applied.term),
-        })  # fmt: skip
-        db.execute("COMMIT")
-
-    is_new_directory = not path.exists()
-    target = Directory(path)
-    try:
-        was_created = target.create_database(address, lambda: InitialState(uuid.uuid4().hex, node_id, members), fill)
-        if was_created:
-            _begin_mark(target)
-    except BaseException:
-        if is_new_directory:
-            shutil.rmtree(path, ignore_errors=True)
-        raise
-    finally:
-        target.close()
-    if not was_created:  # another process has created a node there in the meantime
-        refuse_a_node(path)
-
-
-def _begin_mark(directory: Directory) -> None:
-    """Record that a new node has acknowledged nothing, so that `recover` doesn't take its directory for an incomplete
-    copy. The node itself can do without that."""
-    with suppress(OSError), closing(HighWaterMark(directory.mark)) as mark:
-        mark.note(schema.Vote(0), last_index=0)
-
-
-def _stop_draining(db: sqlite3.Connection) -> None:
-    """Make the quotas that are draining refuse writes instead, so that they don't evict restored keys."""
-    for account in accounts_in(dict(read_system_rows(db, read_journal(db)))):
-        if account.row.is_draining:
-            account.row.is_draining = False
-            account.row.evict = False
-            schema.put_system_rows(db, {QUOTA_ROW + account.prefix: msgspec.msgpack.encode(account.row)})
-            logger.warning(
-                "the quota of %s was in the middle of evicting keys, and only an earlier state has them all. To keep "
-                "the rest, it now refuses writes. Set it again with `replidict quota set PREFIX SIZE --evict`",
-                brief(account.prefix),
-            )
-
-
-def _skip_numbers(db: sqlite3.Connection, highest_used: int) -> int:
-    """Make new lock tokens, and the numbers of new entries in streams and queues, begin far above those in the backup,
-    which the old cluster may have gone on from. Returns the new number of rows in `kept`."""
-    system_rows = dict(read_system_rows(db, read_journal(db)))
-    token = msgspec.msgpack.decode(system_rows["token"], type=int) if "token" in system_rows else 0
-    changed = {"token": msgspec.msgpack.encode(schema.later_number(max(token, highest_used)))}
-    for name, data in system_rows.items():
-        if name.startswith("series:"):
-            changed[name] = msgspec.msgpack.encode(msgspec.msgpack.decode(data, type=Series).skip())
-    schema.put_system_rows(db, changed)
-    return len(system_rows | changed)
-
-
-def node_files_in(path: Path) -> list[str]:
-    """Return the files in a directory that belong to a node, or that a node has left behind."""
-    names = (FILE_NAME, f"{FILE_NAME}-wal", "mark", "member", "joining", "snapshots")
-    return sorted(name for name in names if (path / name).exists())
-
-
-def refuse_a_node(path: Path) -> None:
-    """Raise `StorageError` if the directory contains a node, or files that a node has left behind."""
-    if present := node_files_in(path):
-        raise StorageError(
-            f"{path} holds a node, or what is left of one ({', '.join(present)}): give an empty directory, or move "
-            "that one away"
-        )

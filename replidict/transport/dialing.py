@@ -18,7 +18,8 @@ from replidict.errors import ReplidictError
 from replidict.messages.transport import Node
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.threads import CallInThread, Returned, clock
-from replidict.transport.sockets import SocketConnection, Target, connected, dial, look_up, numeric, reason
+from replidict.transport.host_lookup import Target, look_up, numeric, reason
+from replidict.transport.sockets import SocketConnection, connected, dial
 from replidict.transport.timeouts import Timeouts
 
 # -- peer link --------------------------------------------------------------------------------------------------------

@@ -16,7 +16,9 @@ from replidict.runtime.threads import CallInThread, clock
 from replidict.security import Security
 from replidict.transport.framing import WireError, frame
 from replidict.transport.handshake import NodeIdentity, SessionState, WireSession, error_class
-from replidict.transport.sockets import SocketConnection, Target, Traffic, dial, look_up, numeric, reason
+from replidict.transport.host_lookup import Target, look_up, numeric, reason
+from replidict.transport.sockets import SocketConnection, dial
+from replidict.transport.traffic import Traffic
 from replidict.transport.unix import FULL_BYTES
 
 PROCESS_SILENCE = 30.0

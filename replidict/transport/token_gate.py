@@ -29,7 +29,8 @@ from replidict.runtime.threads import CallInThread
 from replidict.transport.certificate import Certificate, make_certificate
 from replidict.transport.framing import WireError
 from replidict.transport.process_connections import ProcessConnection
-from replidict.transport.sockets import SocketConnection, Traffic
+from replidict.transport.sockets import SocketConnection
+from replidict.transport.traffic import Traffic
 
 CHECK_INTERVAL = 0.005  # how often a waiting handshake is looked at, in seconds
 INCOMPLETE_BYTES = 64 * 1024 * 1024

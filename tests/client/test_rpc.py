@@ -37,7 +37,7 @@ from replidict.options import MiB
 from replidict.runtime import threads
 from replidict.security import Mode, security_for
 from replidict.storage import snapshot
-from replidict.transport import admission, sockets
+from replidict.transport import admission, host_lookup
 from replidict.transport.framing import frame
 from replidict.version import THIS
 from tests.support.clusters import (
@@ -147,7 +147,7 @@ def test_what_clients_give_is_checked(tmp_path: Path, monkeypatch: pytest.Monkey
         ((msg.TransferRequest, "127.0.0.1:1"), ReplidictError, "is not a voter"),
     ]
     with cluster(tmp_path, 1, options=options) as nodes, client_of(nodes[0]) as client:
-        monkeypatch.setattr(sockets, "resolve", Mock(side_effect=OSError("nobody is called")))
+        monkeypatch.setattr(host_lookup, "resolve", Mock(side_effect=OSError("nobody is called")))
         nodes[0]["k"] = 1
         for request, kind, why in wrong:
             with pytest.raises(kind, match=why):
@@ -417,7 +417,7 @@ def test_nobody_there(monkeypatch: pytest.MonkeyPatch) -> None:
         pytest.raises(UnreachableError, match=r"no answer within 0\.2 s"),
     ):
         Client(f"127.0.0.1:{silent.getsockname()[1]}", security=plain, timeout=0.2)
-    monkeypatch.setattr(sockets, "resolve", Mock(side_effect=socket.gaierror(socket.EAI_NONAME, "unknown")))
+    monkeypatch.setattr(host_lookup, "resolve", Mock(side_effect=socket.gaierror(socket.EAI_NONAME, "unknown")))
     with pytest.raises(SecurityError, match="not a loopback address"):
         Client("db1:7000", security=plain)
     with pytest.raises(UnreachableError, match="can't be resolved"):

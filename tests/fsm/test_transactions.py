@@ -17,9 +17,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from replidict.fsm import commands as cmd
+from replidict.fsm.arithmetic import DIGITS, add
 from replidict.fsm.key_range import KeyRange
 from replidict.fsm.state_machine import StateMachine
-from replidict.fsm.transactions import DIGITS, add, conflicts_under
+from replidict.fsm.transactions import conflicts_under
 from replidict.fsm.values.codec import decode, encode, encode_key
 from tests.support.state_machine import Log, apply_operation, increment, machine_after, new_state_machine, perform
 from tests.support.storage import put

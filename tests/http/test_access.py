@@ -15,7 +15,7 @@ import pytest
 from replidict import ReplicatedDict, SecurityError
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import encode_key
-from replidict.http import access, app, asgi, limits, streams
+from replidict.http import access, app, asgi, limits, status_stream, watch_stream
 from replidict.http.server import check_protected, token_of
 from replidict.local_copy.calls import Prepared
 from replidict.local_copy.waiting import acting_for
@@ -106,8 +106,8 @@ def test_every_route_inside_and_outside_the_prefixes(both, caplog):
 def test_streams_show_only_what_may_be_read_and_end_with_their_token(both, monkeypatch):
     """The event streams `/watch` and `/live` show only what the access token may read, and end when it is revoked. A
     value outside its prefixes that can't be decoded doesn't disturb them."""
-    monkeypatch.setattr(streams, "EVERY", 0.05)
-    monkeypatch.setattr(streams, "CHECK_SECONDS", 0.05)
+    monkeypatch.setattr(status_stream, "EVERY", 0.05)
+    monkeypatch.setattr(watch_stream, "CHECK_SECONDS", 0.05)
     d, token = both
     # Create a schedule that the token may see, one that it may not, and a malformed one.
     for prefix, name in {"app/jobs/": "nightly", "other/jobs/": HIDDEN}.items():
@@ -202,8 +202,8 @@ def test_an_app_whose_dict_has_a_token(tmp_path):
 def test_a_token_cannot_take_all_streams(d, path, monkeypatch):
     """One access token can open only half of the allowed event streams, and then gets 503. Another token, and the
     port's own, can still open one."""
-    monkeypatch.setattr(streams, "MAX_WATCHES", 4)
-    monkeypatch.setattr(streams, "MAX_PAGES", 4)
+    monkeypatch.setattr(watch_stream, "MAX_WATCHES", 4)
+    monkeypatch.setattr(status_stream, "MAX_PAGES", 4)
     tokens = [d.create_token("greedy")] * 3 + [d.create_token("other"), OWN]
     with serving(d, token=OWN) as (port, _), ExitStack() as stack:
         opened = [stack.enter_context(EventSource(port, path=path, token=token)) for token in tokens]

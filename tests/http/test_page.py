@@ -15,8 +15,8 @@ from starlette.routing import Mount
 from starlette.testclient import TestClient
 
 from replidict import Options, ReplicatedDict
-from replidict.http import asgi, prefixes, streams
-from replidict.http.streams import Live
+from replidict.http import asgi, prefixes, status_stream
+from replidict.http.status_stream import Live
 from replidict.runtime import threads
 from tests.support.clusters import Dict, cluster, leader_of, steady_leader, wait_until
 from tests.support.event_source import EventSource
@@ -138,7 +138,7 @@ def test_the_first_event_of_a_follower_has_all_about_the_members(tmp_path, monke
     answer, even if that takes longer than the rest of the page."""
     members = ReplicatedDict.members
     monkeypatch.setattr(ReplicatedDict, "members", lambda d: time.sleep(0.2) or members(d))
-    monkeypatch.setattr(streams, "READ_WITHIN", 60)
+    monkeypatch.setattr(status_stream, "READ_WITHIN", 60)
     with cluster(tmp_path, options=Options(election_timeout=2.0)) as nodes:
         follower = next(node for node in nodes if node is not leader_of(nodes))
         wait_until(lambda: all(each.release for each in members(follower)), "it has met the others")
@@ -194,8 +194,8 @@ def test_a_token_sees_only_its_prefixes_and_no_programs(tmp_path):
 def test_streams_share_their_queries(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ten streams query the node as often as one does. When the last one ends, the node is no longer queried."""
     queries: list[Live] = []
-    monkeypatch.setattr(streams, "EVERY", 0.05)
-    monkeypatch.setattr(streams, "CHANGE_POLL", 0.01)
+    monkeypatch.setattr(status_stream, "EVERY", 0.05)
+    monkeypatch.setattr(status_stream, "CHANGE_POLL", 0.01)
     describe = Live._describe
 
     def counted(self: Live) -> object:
@@ -210,7 +210,7 @@ def test_streams_share_their_queries(port: int, monkeypatch: pytest.MonkeyPatch)
         for _ in range(5):
             for source in sources:
                 source.message()
-        assert len(queries) - before <= 3 + (time.monotonic() - began) / streams.EVERY
+        assert len(queries) - before <= 3 + (time.monotonic() - began) / status_stream.EVERY
 
     def is_quiet() -> bool:
         before = len(queries)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from replidict import Options, ReplicatedDict
-from replidict.http import streams
+from replidict.http import status_stream, watch_stream
 from replidict.testing import Cluster
 from tests.support.clusters import Dict, wait_until
 from tests.support.event_source import EventSource
@@ -23,7 +23,7 @@ from tests.support.values import Unreadable
 @pytest.fixture(autouse=True)
 def rare_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable heartbeats: a stream must notice without them that its client has disconnected."""
-    monkeypatch.setattr(streams, "HEARTBEAT_SECONDS", 1000.0)
+    monkeypatch.setattr(watch_stream, "HEARTBEAT_SECONDS", 1000.0)
 
 
 def test_changes_arrive_as_events(d: Dict, port: int) -> None:
@@ -57,7 +57,7 @@ def test_a_client_resumes(d: Dict, port: int, monkeypatch: pytest.MonkeyPatch) -
         assert source.message()["revision"] == 4
 
     # The write to "a" is revision 6. This stream doesn't report it, but a heartbeat has its id.
-    monkeypatch.setattr(streams, "HEARTBEAT_SECONDS", 0.05)
+    monkeypatch.setattr(watch_stream, "HEARTBEAT_SECONDS", 0.05)
     with EventSource(port, "?prefix=z") as source:
         assert next(source._lines) == ":"  # the stream has begun
         d["a"] = "not of interest"
@@ -87,7 +87,7 @@ def test_lost_history_is_reported(tmp_path: Path) -> None:
     [
         ("history", 410, "history-lost"),
         ("close", 503, "closed"),
-        ("streams.MAX_WATCHES", 503, "busy"),
+        ("watch_stream.MAX_WATCHES", 503, "busy"),
         ("connection.MAX_CONNECTIONS", 503, "busy"),
     ],
 )
@@ -131,7 +131,7 @@ def test_a_client_that_ignores_the_event_gets_the_410(tmp_path, revision):
 @pytest.mark.slow
 def test_a_watch_outlasts_an_election_but_ends_on_a_cut_off_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only a node that stays without a majority ends its watches. Its `/live` keeps reporting."""
-    monkeypatch.setattr(streams, "HEARTBEAT_SECONDS", 0.01)
+    monkeypatch.setattr(watch_stream, "HEARTBEAT_SECONDS", 0.01)
     with Cluster() as cluster:
         leader = cluster.leader()
         watched, other = {0, 1, 2} - {leader}
@@ -140,7 +140,7 @@ def test_a_watch_outlasts_an_election_but_ends_on_a_cut_off_node(monkeypatch: py
                 cluster.partition([leader], [watched, other])
                 revision = cluster[other].set("k", 1)
                 assert watch.message()["revision"] == revision
-            monkeypatch.setattr(streams, "CONFIRM_SECONDS", 0.0)
+            monkeypatch.setattr(watch_stream, "CONFIRM_SECONDS", 0.0)
             with EventSource(port) as watch:
                 cluster.partition([leader, other], [watched])
                 assert "cut off" in list(watch._lines)[-2]
@@ -171,8 +171,8 @@ def test_waiting_reads_no_value(tmp_path: Path) -> None:
 def test_the_number_of_streams_is_limited(path: str, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """If many clients open an event stream at once, only the maximum number is accepted, and the others get 503. Once
     they have disconnected, there is room again."""
-    monkeypatch.setattr(streams, "MAX_WATCHES", 2)
-    monkeypatch.setattr(streams, "MAX_PAGES", 2)
+    monkeypatch.setattr(watch_stream, "MAX_WATCHES", 2)
+    monkeypatch.setattr(status_stream, "MAX_PAGES", 2)
     with clients(port, [f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()] * 20) as many:
         answers = [client.socket.recv(12) for client in many]
     assert sorted(answers) == [b"HTTP/1.1 200"] * 2 + [b"HTTP/1.1 503"] * 18

@@ -12,6 +12,7 @@ from replidict.storage import database, schema, snapshot
 from replidict.storage.atomic_files import connected
 from replidict.storage.directory import DIVERGED
 from replidict.storage.offline import find_damage
+from replidict.storage.restore import restore
 from replidict.storage.state import journal, large_values, state_table
 from tests.support.storage import (
     Rig,
@@ -182,7 +183,7 @@ def test_every_reader_of_a_backup_notices_damage(node, tmp_path):
         damaged = shutil.copy(tmp_path / "backup", tmp_path / "damaged")
         with connected(damaged.as_uri()) as db:
             damage(db, statement)
-        for read in (snapshot.check, snapshot.load, lambda file: snapshot.restore(file, tmp_path / "new", "local")):
+        for read in (snapshot.check, snapshot.load, lambda file: restore(file, tmp_path / "new", "local")):
             with pytest.raises(StorageError, match=finding):
                 read(damaged)
         assert not (tmp_path / "new").exists()

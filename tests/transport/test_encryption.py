@@ -27,7 +27,7 @@ from replidict.transport.certificate import make_certificate
 from replidict.transport.framing import frame
 from replidict.transport.handshake import Hello, Proof
 from replidict.transport.proofs import token_refusal_mac
-from replidict.transport.sockets import HANDSHAKES_PER_TICK
+from replidict.transport.traffic import HANDSHAKES_PER_TICK
 from tests.support.clusters import QUICK, STEADY, node_of, open_member, wait_until
 from tests.support.command import stdout_of
 from tests.support.link import HIGH, LOW, End, assert_refused, exchange_bytes

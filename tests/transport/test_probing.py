@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 from pysyncobj.node import Node
 
-from replidict.transport import dialing, sockets
+from replidict.transport import dialing, host_lookup, sockets
 from replidict.transport.dialing import ROUND_INTERVAL, ROUNDS, refuses
 from tests.support.wire_nets import Net, assert_all_exchange_messages, free_port
 
@@ -97,7 +97,7 @@ def test_names_are_looked_up(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
     """When a peer with a host name is probed, the name is resolved, and the refusal of its address is reported."""
     two = net.mesh(2, "secret")[1]
     monkeypatch.setattr(
-        sockets, "resolve", lambda host, port, flags=0: [] if flags else [(socket.AF_INET, ("127.0.0.1", port))]
+        host_lookup, "resolve", lambda host, port, flags=0: [] if flags else [(socket.AF_INET, ("127.0.0.1", port))]
     )
     name = f"a-name.example:{free_port()}"
     two.wire.addNode(Node(name))

@@ -39,7 +39,7 @@ SCOPE = [
     "raft/reconfiguration.py", "raft/configurations.py", "raft/state.py", "raft/peer.py", "raft/engine.py",
     "storage/store.py", "storage/log.py", "storage/member_record.py", "local_copy/proposals.py", "local_copy/reads.py",
     "fsm/locks.py", "fsm/leases.py", "fsm/clock.py", "fsm/coordination.py", "fsm/queues.py", "fsm/queue_operations.py",
-    "fsm/transactions.py", "fsm/access/guard.py", "local_copy/locks.py", "local_copy/leases.py",
+    "fsm/transactions.py", "fsm/arithmetic.py", "fsm/access/guard.py", "local_copy/locks.py", "local_copy/leases.py",
     "local_copy/watch_history.py", "calls/read_set.py", "client/partial_copy.py", "node/serving/pending_queries.py",
     "node/serving/effect_feed.py", "storage/archive/replay.py",
 ]  # fmt: skip

@@ -19,7 +19,7 @@ from replidict.node.relays.relay import Relay
 from replidict.runtime.threads import OWN_THREADS, CallInThread, clock
 from replidict.text import printable
 from replidict.transport import unix
-from replidict.transport.sockets import look_up
+from replidict.transport.host_lookup import look_up
 
 PROGRAM_WAIT = 2.0
 """How long a node process waits for a program that offers its function, in seconds."""

@@ -23,7 +23,7 @@ from replidict.options import NO_NETWORK
 from replidict.storage.archive.files import Files, Owner, listing, local_time
 from replidict.storage.archive.places import ArchivePlace
 from replidict.storage.archive.urls import for_shell
-from replidict.storage.snapshot import node_files_in
+from replidict.storage.restore import node_files_in
 
 ID_LENGTH = 16
 

@@ -21,7 +21,7 @@ from replidict.contrib.prometheus import Collector
 from replidict.contrib.settings import argument_of
 from replidict.node.cluster import discovery
 from replidict.node.relays import discover_source
-from replidict.transport import sockets
+from replidict.transport import host_lookup
 from replidict.version import LEVEL, OLDEST
 from tests.compat import old_release
 from tests.support.clusters import STEADY, free_addresses, wait_until
@@ -50,7 +50,7 @@ def start(tmp_path):
 def names(monkeypatch):
     """Maps host names that end in `.test` to IP addresses."""
     known = {}
-    resolve = sockets.resolve
+    resolve = host_lookup.resolve
 
     def resolve_test_names(host, port, flags=0):
         if flags or not host.endswith(".test"):
@@ -59,7 +59,7 @@ def names(monkeypatch):
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return [target for ip in known[host] for target in resolve(ip, port)]
 
-    monkeypatch.setattr(sockets, "resolve", resolve_test_names)
+    monkeypatch.setattr(host_lookup, "resolve", resolve_test_names)
     return known
 
 

@@ -35,7 +35,7 @@ from replidict import (
     StorageError,
 )
 from replidict.client.remote_copy import RemoteCopy
-from replidict.http import streams
+from replidict.http import streams, watch_stream
 from replidict.http.access import Caller
 from replidict.http.values import StoredValues
 from replidict.local_copy.dict_copy import DictCopy
@@ -141,12 +141,12 @@ def test_coroutines_wait_for_the_copy_without_blocking(tmp_path: Path) -> None:
 def test_streams_that_wait_for_the_copy_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Event streams that are requested before a forked child can reach the host count towards the limit. With a limit
     of one, the second request is refused."""
-    monkeypatch.setattr(streams, "MAX_WATCHES", 1)
+    monkeypatch.setattr(watch_stream, "MAX_WATCHES", 1)
     monkeypatch.setattr(streams, "caller_of", lambda request: Caller(request.scope["dict"], Mock(), Mock(), None))
     request = Request({"type": "http", "method": "GET", "headers": [], "query_string": b""})
 
     def begin(d: Dict) -> Awaitable[list[Any]]:
-        watches = streams.Watches(StoredValues(d))
+        watches = watch_stream.Watches(StoredValues(d))
         request.scope["dict"] = d
         return asyncio.gather(*(watches.watch(request) for _ in range(2)), return_exceptions=True)
 
