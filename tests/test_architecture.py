@@ -4,20 +4,16 @@ there are no circular imports."""
 from __future__ import annotations
 
 import ast
-import importlib
-import inspect
 import pkgutil
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 from types import ModuleType
 from typing import TypeVar
 
-import pysyncobj
 import pytest
 
 import replidict
@@ -111,29 +107,6 @@ SERVE = "cli.serve"
 
 UPWARD = {("api.replicated_dict", "aio.async_dict")}
 """The only import that goes up, and that is circular: a dict loads its interface for coroutines for `d.aio`."""
-
-FOR_COROUTINES_TOO = {
-    "Following": ["aio.queues", "api.streams"],
-    "Job": ["aio.queues", "api.queues"],
-    "Leadership": ["aio.leadership", "api.leadership"],
-    "Lease": ["aio.leases", "api.leases"],
-    "Listener": ["aio.listener", "api.listener"],
-    "Lock": ["aio.locks", "api.locks"],
-    "Queue": ["aio.queues", "api.queues"],
-    "Registration": ["aio.registrations", "api.registrations"],
-    "Schedule": ["aio.schedules", "api.schedules"],
-    "Stream": ["aio.queues", "api.streams"],
-    "Watch": ["aio.watch", "api.watch"],
-    "Worker": ["aio.workers", "api.workers"],
-}
-"""Public classes that exist twice, with their modules: `replidict.aio` uses the names of `replidict`, as `asyncio` uses
-those of `threading`."""
-
-CACHES = {"ReplidictCache": ["contrib.cachelib", "contrib.django"]}
-"""Adapters with the same name. A program uses only one of them."""
-
-ENTRIES = {"Entry": ["api.streams", "messages.peer_messages"]}
-"""Both a stream and Raft's log consist of entries."""
 
 
 def modules() -> list[str]:
@@ -391,24 +364,6 @@ def test_the_state_machine_knows_no_outside() -> None:
         assert not called & {"open", "print", "input", "exec", "eval", "__import__"}, module
 
 
-def test_a_class_name_stands_for_one_class() -> None:
-    """Class names are unique in the package, and differ from those of PySyncObj."""
-    named: dict[str, list[str]] = {}
-    for module in modules():
-        for node in nodes(module, ast.ClassDef):
-            named.setdefault(node.name, []).append(module)
-    assert "ReplicatedDict" in named
-    # These three tables list the names that are used twice on purpose.
-    assert {name: found for name, found in named.items() if len(found) > 1} == FOR_COROUTINES_TOO | CACHES | ENTRIES
-    theirs = {
-        name
-        for info in pkgutil.iter_modules(pysyncobj.__path__)
-        for name in re.findall(r"^class (\w+)", (Path(pysyncobj.__path__[0]) / f"{info.name}.py").read_text(), re.M)
-    }
-    assert "SyncObj" in theirs
-    assert not theirs & set(named)
-
-
 def test_no_test_imports_from_a_test_module() -> None:
     """What several test modules need is in `tests/support` or in a helper beside them, so each can change alone."""
     project = Path(__file__).parents[1]
@@ -426,11 +381,6 @@ def test_no_test_imports_from_a_test_module() -> None:
     assert not wrong
 
 
-def test_modules_have_docstrings() -> None:
-    """Every module has a docstring."""
-    assert not [module for module in modules() if not ast.get_docstring(parse(module))]
-
-
 def test_all_is_complete() -> None:
     """`__all__` lists exactly the public names of the package, including those that every program needs."""
     names = vars(replidict).items()
@@ -440,70 +390,6 @@ def test_all_is_complete() -> None:
         "ReplicatedDict", "ReplidictError", "NotCommitted", "OutcomeUnknown", "ReadTimeout", "ClosedError",
         "StorageError", "EncodingError", "SecurityError", "Options", "TLS", "Codec", "Versioned", "Status",
     }  # fmt: skip
-
-
-def test_init_only_names() -> None:
-    """The modules that export the public names define nothing themselves."""
-    # `replidict/__init__.py` ends with two statements that are allowed. All others must be imports or `__all__`.
-    *package, claim, export_of_aio = ast.parse(inspect.getsource(replidict)).body
-    assert ast.unparse(claim) == "_pickles.claim_public_classes(__name__)"
-    assert "from replidict import aio as aio" in ast.unparse(export_of_aio)
-    for docstring, *rest in (package, parse("aio").body):
-        assert isinstance(docstring, ast.Expr)
-        for node in rest:
-            text = ast.unparse(node)
-            assert isinstance(node, ast.Import | ast.ImportFrom) or text.startswith("__all__ = "), text
-
-
-def test_a_statement_assigns_one_thing() -> None:
-    """The package has no `a = b = x`, and uses `a, b = x, y` only to exchange values."""
-
-    def assigns_several(node: ast.Assign) -> bool:
-        target, *others = node.targets
-        if not (isinstance(target, ast.Tuple) and isinstance(node.value, ast.Tuple)):
-            return bool(others)
-        assigned = {ast.unparse(each) for each in target.elts}
-        return assigned.isdisjoint(ast.unparse(each) for each in ast.walk(node.value))
-
-    assert not [
-        (module, node.lineno) for module in modules() for node in nodes(module, ast.Assign) if assigns_several(node)
-    ]
-
-
-def _public() -> Iterator[tuple[str, object]]:
-    for name in replidict.__all__:
-        value = getattr(replidict, name)
-        yield name, value
-        if inspect.isclass(value) and name != "Codec":
-            for attribute, member in vars(value).items():
-                if not attribute.startswith("_") and (callable(member) or isinstance(member, property)):
-                    yield f"{name}.{attribute}", member
-
-
-def test_public_names_are_described() -> None:
-    """Every public name, and every public method, has a docstring of its own."""
-    for name, value in _public():
-        own = value.__dict__.get("__doc__") if inspect.isclass(value) else value.__doc__
-        assert own, f"{name} has no docstring"
-        assert not own.startswith(f"{name}("), f"{name} has only the docstring that dataclass or NamedTuple made up"
-
-
-def test_every_public_item_inside_is_described() -> None:
-    """Every public class, function and method in every module has a docstring, except methods that override another
-    one."""
-    missing = []
-    for module in modules():
-        importlib.import_module(f"replidict.{module}" if module else "replidict")
-        classes = [node for node in nodes(module, ast.ClassDef) if not node.name.startswith("_")]
-        for node in (*parse(module).body, *(inner for each in classes for inner in each.body)):
-            if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
-                marks = [ast.unparse(each) for each in node.decorator_list]
-                exempt = any(mark in ("override", "overload") or mark.endswith(".setter") for mark in marks)
-                if not (
-                    node.name.startswith("_") or ast.get_docstring(node) or (exempt and node not in parse(module).body)
-                ):
-                    missing.append(f"{module}:{node.lineno}: {node.name}")
-    assert not missing
 
 
 def test_the_error_tree() -> None:

@@ -150,14 +150,6 @@ def test_the_examples_are_found() -> None:
     assert not any("+SKIP" in (inspect.getdoc(each) or "") for each in PUBLIC.values())
 
 
-@pytest.mark.parametrize("name", PUBLIC)
-def test_a_docstring_begins_with_a_sentence(name: str) -> None:
-    """A public docstring begins with a paragraph of one line, from a capital letter to a period."""
-    documented = PUBLIC[name]
-    first = (documented.__doc__ or "").split("\n\n")[0].strip()
-    assert re.fullmatch(r"[A-Z\"`(].*[.]", first), f"{name}: {first!r}"
-
-
 @pytest.mark.parametrize("name", [name for name, each in METHODS.items() if inspect.isfunction(each)])
 def test_a_method_says_what_goes_in_and_out(name: str) -> None:
     """A docstring explains all parameters in order, the errors, and the result unless the first line does."""

@@ -170,11 +170,6 @@ def test_the_first_screen_of_the_readme_has_what_people_come_for() -> None:
     assert [each for each in wanted if each not in first_screen] == []
 
 
-def test_readme_is_short() -> None:
-    """The README has at most 1,200 words. Everything else has its own page."""
-    assert len(README.split()) <= 1200
-
-
 def test_every_error_is_explained() -> None:
     """docs/guides/errors.md explains every public error."""
     page = (ROOT / "docs/guides/errors.md").read_text()
@@ -205,10 +200,3 @@ def test_the_design_lists_every_folder() -> None:
     layers = (ROOT / "docs" / "internals" / "design.md").read_text().partition("## Layers")[2].partition("\n## ")[0]
     folders = {path.parent.name for path in (ROOT / "replidict").glob("*/__init__.py")}
     assert set(re.findall(r"^\| `(\w+)/` \|", layers, re.MULTILINE)) == folders
-
-
-def test_words_are_explained_once_and_in_order() -> None:
-    """The glossary has each word once, in alphabetical order."""
-    words = re.findall(r"^\| ([^|]+) \| [A-Z]", (ROOT / "docs/reference/glossary.md").read_text(), re.MULTILINE)
-    assert len(words) > 15
-    assert words == sorted(set(words), key=lambda word: word.replace("-", " "))

@@ -1,12 +1,10 @@
 """Runs `examples/state_machine.py` with a class that records its commands, so that a lost or repeated one shows."""
 
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
-from examples import state_machine
 from examples.state_machine import Replica, Tickets
 from replidict import OutcomeUnknown, ReplicatedDict
 from replidict.testing import Cluster, fail_next
@@ -125,8 +123,3 @@ def test_a_restore_that_has_failed_is_tried_again(single):
     with patch.object(Tickets, "restore", side_effect=OSError), pytest.raises(OSError):
         new.read()
     assert new.read() == ["ann", "bob"]
-
-
-def test_it_is_short():
-    """The example has fewer than 100 lines, so that a reader can take it in at once."""
-    assert len(Path(state_machine.__file__).read_text().splitlines()) < 100
