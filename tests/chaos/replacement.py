@@ -1,8 +1,9 @@
 """Destroys and replaces every machine of a cluster that uses `discover=`, under load.
 
-`test_replacement` runs `python -m tests.chaos.replacement DIRECTORY` in new network, mount and process namespaces. A
-machine is a network namespace on a bridge, with a host name and a directory. One name resolves to all machines. Nothing
-here changes the cluster's members: it only starts and destroys machines, and asks them what they see.
+`test_replacement` runs `python -m tests.chaos.replacement DIRECTORY STORY` in new network, mount and process namespaces.
+
+A machine is a network namespace on a bridge, with a host name and a directory. One name resolves to all machines.
+Nothing here changes the cluster's members: it only starts and destroys machines, and asks them what they see.
 """
 
 from __future__ import annotations
@@ -101,10 +102,14 @@ class Fleet:
         return voters
 
 
-def main(root: Path) -> None:
-    make_bridge("10.0.0.254")
-    (root / "acknowledged").touch()
-    fleet = Fleet(root)
+def lose_the_leader(fleet: Fleet) -> None:
+    fleet.add(4)
+    leader, *_ = fleet.wait_for_voters()
+    fleet.destroy(leader)
+    fleet.wait_for_voters()
+
+
+def lose_every_machine(fleet: Fleet) -> None:
     fleet.add(5)
     originals = list(fleet.machines)
     founders = fleet.wait_for_voters()
@@ -128,6 +133,16 @@ def main(root: Path) -> None:
 
     assert len(fleet.machines) == 5 and fleet.machines.keys().isdisjoint(originals)
     wait_until(lambda: fleet.roles().keys() == fleet.machines.keys(), "the destroyed machines are forgotten")
+
+
+STORIES = {"leader": lose_the_leader, "all": lose_every_machine}
+
+
+def main(root: Path, story: str) -> None:
+    make_bridge("10.0.0.254")
+    (root / "acknowledged").touch()
+    fleet = Fleet(root)
+    STORIES[story](fleet)
     keys = fleet.acknowledged().split("\n")[:-1]
     for machine in fleet.machines.values():
         content = None
@@ -135,8 +150,8 @@ def main(root: Path) -> None:
             content = machine.ask("content")
         lost = [key for key in keys if content.get(key) != key]
         assert not lost, f"{machine.name} lacks {len(lost)} of {len(keys)} acknowledged writes, such as {lost[0]}"
-    print(f"{len(keys)} writes were kept, and the first voter was replaced after {took:.1f} s")
+    print(f"{len(keys)} writes were kept")
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(Path(sys.argv[1]), sys.argv[2])

@@ -18,7 +18,7 @@ from tests.support.archives import s3_server
 from tests.support.clusters import free_addresses, wait_until
 from tests.support.serving import Serve, http_status, killed_at_exit, run, status
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.skipif(sys.platform == "win32", reason="needs SIGKILL")]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs SIGKILL")]
 
 LEFT_OPEN = """
 import sys, time, replidict.node.archiving
@@ -30,6 +30,7 @@ d["last"] = 1
 """
 
 
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(("kind", "machines"), [("folder", 3), ("s3", 2)])
 def test_all_machines_are_lost(tmp_path, kind, machines):
     """All machines are destroyed under load. The dict restored from the archive has all writes up to some point,
@@ -133,6 +134,7 @@ assert sys.argv[1] in restore_command(sys.argv[1], folder, "localhost:1")
 """
 
 
+@pytest.mark.exhaustive
 def test_s3_gets_a_rotated_key_and_large_files_in_chunks(tmp_path):
     """An S3 archive picks up a rotated access key, and neither an upload nor a download holds a whole file in memory.
     The advised `restore` command keeps the URL's endpoint."""

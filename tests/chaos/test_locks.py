@@ -69,7 +69,6 @@ def test_hand_overs_are_timed() -> None:
     assert Succession([first, hold(2, 3.0)], [], []).after_release() == [], "it did not wait yet"
 
 
-@pytest.mark.exhaustive
 def test_a_short_run(tmp_path: Path) -> None:
     """The leader is killed, and another process is paused for longer than the ttl. No lock ever has two holders, no
     write of a former holder is accepted, and no lock or lease remains (guarantee: Safe expiry and locks)."""

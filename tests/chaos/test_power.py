@@ -23,16 +23,16 @@ def run_or_skip(root: Path, **arguments: Any) -> dict[str, Any]:
         pytest.skip(str(error))
 
 
-@pytest.mark.exhaustive
-def test_a_short_run(tmp_path: Path) -> None:
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize(("stories", "cuts"), [(["cluster"], 4), ([*STORIES], 42)], ids=["cluster", "all"])
+def test_a_short_run(tmp_path: Path, stories: list[str], cuts: int) -> None:
     """After a simulated power cut in each scenario, the nodes start and have every acknowledged write (guarantee:
     Durable)."""
-    found = run_or_skip(tmp_path, cuts=42)
+    found = run_or_skip(tmp_path, cuts=cuts, only=",".join(stories))
     assert found["violations"] == []
-    assert found["cuts"].keys() == STORIES.keys()
+    assert found["cuts"].keys() == set(stories)
 
 
-@pytest.mark.exhaustive
 def test_unsynced_writes_are_lost(tmp_path: Path) -> None:
     """A node that doesn't sync its commits loses acknowledged writes in a power cut, and the checker reports that. This
     shows that the power cuts can reveal a loss."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ast
 import re
+import subprocess
+import sys
 
 import pytest
 
@@ -12,11 +14,13 @@ from tests.support.serving import ROOT
 
 
 def cited(page: str, heading: str) -> list[str]:
-    """Return the code spans in one column of the first table of a page that has this column."""
+    """Return the code spans in one column of the tables of a page that have this column."""
     tables = re.findall(r"(?:^\|.*\n)+", (ROOT / "docs" / page).read_text(), re.MULTILINE)
-    table = next(each for each in tables if f"| {heading} |" in each)
-    headings, _, *rows = ([cell.strip() for cell in line.split("|")] for line in table.splitlines())
-    spans = [span for row in rows for span in re.findall(r"`(.+?)`", row[headings.index(heading)])]
+    spans = []
+    for table in tables:
+        headings, _, *rows = ([cell.strip() for cell in line.split("|")] for line in table.splitlines())
+        if heading in headings:
+            spans += [span for row in rows for span in re.findall(r"`(.+?)`", row[headings.index(heading)])]
     assert spans
     return spans
 
@@ -44,6 +48,23 @@ def is_defined(name: str) -> bool:
 def test_cited_functions_exist(page, heading, folder):
     """Each function or test that a table of the manual cites is defined in the file that the table names."""
     assert [name for name in cited(page, heading) if not is_defined(f"{folder}/{name}")] == []
+
+
+def test_ci_runs_the_tests_of_the_guarantees():
+    """Each test in the table of failures has a case outside the exhaustive tier. A scenario must belong to a mutant,
+    because `test_a_story_ends_well` runs those."""
+    names = {f"tests/{name}" for name in cited("guarantees.md", "Test")}
+    scenarios = {mutant.scenario.__name__ for mutant in MUTANTS.values() if mutant.scenario}
+    tests = {name for name in names if name.partition("::")[2] not in scenarios}
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-m", "not exhaustive", *tests]
+    collected = subprocess.check_output(command, cwd=ROOT, text=True)
+    assert tests - {line.partition("[")[0] for line in collected.splitlines()} == set()
+
+
+def test_the_files_that_the_design_names_exist():
+    """Each Python file that the design names is in the package or the repository."""
+    paths = re.findall(r"`([\w/]+\.py)`", (ROOT / "docs/internals/design.md").read_text())
+    assert [path for path in paths if not (ROOT / "replidict" / path).exists() and not (ROOT / path).exists()] == []
 
 
 def test_a_missing_function_is_noticed():

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from replidict import DiskFull, ReplicatedDict
-from tests.support.clusters import free_addresses
+from replidict import DiskFull, ReplicatedDict, StorageError
+from tests.support.clusters import free_addresses, wait_until
 from tests.support.processes import Process, equal_copies, start_all
 from tests.support.storage import small_disk
 
@@ -48,6 +48,27 @@ def test_a_full_disk_still_allows_reads_and_deletes(tmp_path: Path, count: int) 
             for key in list(stored)[::2]:
                 assert nodes[0].do("pop", key) == stored.pop(key)
         assert equal_copies(nodes) == stored
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount a small disk")
+def test_the_only_member_with_a_full_disk_stops(tmp_path: Path) -> None:
+    """While a majority has room, writes go on. The member without room stops, and can neither read nor delete
+    (guarantee: Fail-stop)."""
+    addresses = free_addresses(3)
+    with small_disk(tmp_path / "0", "16m"), ExitStack() as ends:
+        full, _, healthy = (
+            ends.enter_context(
+                ReplicatedDict(tmp_path / str(n), address=address, peers=addresses, leader_priority=n, timeout=60)
+            )
+            for n, address in enumerate(addresses)
+        )
+        full.barrier()
+        wait_until(lambda: healthy.status().leader == addresses[2], "a member with room leads")
+        for number in range(20):
+            healthy[number] = bytes(1_000_000)
+        for call in (full.barrier, lambda: full[0], lambda: full.delete(0)):
+            with pytest.raises(StorageError, match="full"):
+                call()
 
 
 @pytest.mark.exhaustive

@@ -28,16 +28,18 @@ def run_story(steps: str) -> None:
         pass
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(
     "search",
     [
+        Search(steps=3, wipes=1, remounts=0),
         Search(steps=4, wipes=1, remounts=0),
         Search(steps=3, seed=1),
         Search(steps=2, remounts=0, events=1, seed=2),
         Search(founders=5, steps=2, wipes=3, remounts=0),
     ],
-    ids=["one lost disk", "remounts", "events", "five founders"],
+    ids=["short", "one lost disk", "remounts", "events", "five founders"],
 )
 def test_histories_never_mix(search: Search) -> None:
     """No short sequence of starts, stops and wiped disks breaks an invariant. `python -m tests.simulator.histories`
