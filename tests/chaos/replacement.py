@@ -1,6 +1,6 @@
 """Destroys and replaces every machine of a cluster that uses `discover=`, under load.
 
-`test_replacement` runs `python -m tests.chaos.replacement DIRECTORY STORY` in new network, mount and process namespaces.
+`test_replacement` runs `python -m tests.chaos.replacement DIRECTORY STORY` in new namespaces.
 
 A machine is a network namespace on a bridge, with a host name and a directory. One name resolves to all machines.
 Nothing here changes the cluster's members: it only starts and destroys machines, and asks them what they see.

@@ -197,6 +197,6 @@ def test_every_option_is_listed() -> None:
 
 def test_the_design_lists_every_folder() -> None:
     """The table of layers has a row for each folder of the package, and for no other."""
-    layers = (ROOT / "docs" / "internals" / "design.md").read_text().partition("## Layers")[2].partition("\n## ")[0]
+    layers = (ROOT / "docs" / "internals" / "design.md").read_text().partition("### Layers")[2].partition("\n#")[0]
     folders = {path.parent.name for path in (ROOT / "replidict").glob("*/__init__.py")}
     assert set(re.findall(r"^\| `(\w+)/` \|", layers, re.MULTILINE)) == folders
