@@ -35,7 +35,7 @@ from replidict import (
     StorageError,
 )
 from replidict.client.remote_copy import RemoteCopy
-from replidict.http import streams, watch_stream
+from replidict.http import watch_stream
 from replidict.http.access import Caller
 from replidict.http.values import StoredValues
 from replidict.local_copy.dict_copy import DictCopy
@@ -142,7 +142,7 @@ def test_streams_that_wait_for_the_copy_are_counted(tmp_path: Path, monkeypatch:
     """Event streams that are requested before a forked child can reach the host count towards the limit. With a limit
     of one, the second request is refused."""
     monkeypatch.setattr(watch_stream, "MAX_WATCHES", 1)
-    monkeypatch.setattr(streams, "caller_of", lambda request: Caller(request.scope["dict"], Mock(), Mock(), None))
+    monkeypatch.setattr(watch_stream, "caller_of", lambda request: Caller(request.scope["dict"], Mock(), Mock(), None))
     request = Request({"type": "http", "method": "GET", "headers": [], "query_string": b""})
 
     def begin(d: Dict) -> Awaitable[list[Any]]:
