@@ -52,6 +52,11 @@ def moved_modules(commit: str) -> dict[str, str]:
     return {module_of(old): module_of(successor(old, new)) for old, new in pairs if not old.endswith("__init__.py")}
 
 
+def added_modules(commit: str) -> set[str]:
+    paths = git("diff", "--name-only", "--no-renames", "--diff-filter=A", commit, "--", "replidict/*.py")
+    return {module_of(path) for path in paths.decode().splitlines()}
+
+
 def successor(old: str, most_similar: str) -> str:
     """Of a module that has been split, Git finds the largest part. Prefer the part that has kept the name."""
     namesake = Path(most_similar).with_name(Path(old).name)
@@ -87,13 +92,14 @@ def mapped_import(module: str, alias: ast.alias, moved: dict[str, str]) -> str:
     return f"{known_as} = type('{alias.name} is gone', (), {{}})"
 
 
-def with_split_modules(source: str) -> str:
-    """Redirect `module.NAME` and `setattr(module, "NAME", ...)` if the name has moved to another module of the same
+def with_split_modules(source: str, added: set[str]) -> str:
+    """Redirect `module.NAME` and `setattr(module, "NAME", ...)` if the name has moved to an added module of the same
     folder, and import that module."""
     for statement, package, modules in re.findall(r"^(from (replidict\.\w+) import )([\w, ]+)$", source, re.MULTILINE):
+        siblings = {module for module in added if module.rpartition(".")[0] == package}
         uses = re.findall(rf'\b({modules.replace(", ", "|")})(\.|, ")(\w+)', source)
         for module, separator, name in sorted(set(uses)):
-            homes = [home for home in definitions().get(name, ()) if home.rpartition(".")[0] == package]
+            homes = [home for home in definitions().get(name, ()) if home in siblings]
             if len(homes) == 1 and not can_import(f"{package}.{module}", name):
                 sibling = homes[0].rpartition(".")[2]
                 source = re.sub(rf"\b{module}(?={re.escape(separator)}{name}\b)", sibling, source)
@@ -101,11 +107,11 @@ def with_split_modules(source: str) -> str:
     return source
 
 
-def mapped(source: str, moved: dict[str, str]) -> str:
+def mapped(source: str, moved: dict[str, str], added: set[str]) -> str:
     """Return the source with the present names of internal modules, in imports and in strings."""
     names = "|".join(map(re.escape, sorted(moved, key=len, reverse=True)))
     source = re.sub(rf"\b({names})\b", lambda name: moved.get(name[0], ""), source)
-    source = with_split_modules(source)
+    source = with_split_modules(source, added)
     lines = source.split("\n")
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("replidict."):
@@ -119,8 +125,9 @@ def unpack(release: str, tree: Path) -> None:
     with tarfile.open(fileobj=io.BytesIO(git("archive", COMMITS[release], *PARTS))) as tar:
         extract(tar, tree)
     moved = moved_modules(COMMITS[release])
+    added = added_modules(COMMITS[release])
     for path in (tree / "tests").rglob("*.py"):
-        path.write_text(mapped(path.read_text(), moved))
+        path.write_text(mapped(path.read_text(), moved, added))
     # A test that fails in its set-up leaves files open, and the check for leaks would wait a minute for each.
     conftest = tree / "tests" / "conftest.py"
     conftest.write_text(conftest.read_text().replace("(autouse=True)\ndef no_leaks", "\ndef no_leaks"))
