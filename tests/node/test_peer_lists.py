@@ -236,6 +236,18 @@ def test_a_write_with_a_short_timeout_ends_the_wait_of_both_founders(
     wait_until(gets_leader, "a write has ended the wait")
 
 
+def test_a_transaction_that_has_written_nothing_does_not_end_the_wait(tmp_path, monkeypatch) -> None:
+    """Otherwise, two founders could create a second cluster without any write."""
+    monkeypatch.setattr("replidict.local_copy.dict_copy.ELECTION_TIME", 3600.0)
+    monkeypatch.setattr("replidict.local_copy.dict_copy.LEADER_WAIT", 0.0)
+    monkeypatch.setattr("replidict.local_copy.dict_copy.LEADER_WAIT_ELECTIONS", 0)
+    peers = free_addresses(3)
+    with ReplicatedDict(tmp_path, address=peers[0], peers=peers) as d:
+        with d.transaction(timeout=3000):
+            wait_until(lambda: node_of(d).needs_leader, "the transaction may write")
+        wait_until(lambda: not node_of(d).needs_leader, "no write is pending")
+
+
 def test_a_silent_peer_does_not_hold_up_closing(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a peer accepts the connection but never answers, `close` cancels the pending request to it instead of
     waiting."""
