@@ -50,7 +50,7 @@ ALL_TIERS = ["tests/raft", "tests/local_copy", "tests/storage", "tests/simulator
 TESTS = [
     *ALL_TIERS, "tests/fsm", "tests/calls", "tests/client", "tests/node", "tests/api", "tests/aio", "tests/testing",
     # These take long, wait for real time, or have mutants of their own.
-    "--ignore=tests/local_copy/test_first_reads.py",
+    "--ignore=tests/local_copy/test_first_reads.py", "--ignore=tests/raft/test_explorer.py",
     "--ignore=tests/simulator/test_histories.py", "--ignore=tests/simulator/test_discovery.py",
     "-k", "not finds_a_mutant and not mutant_is_found and not is_needed and not no_seed_breaks",
 ]  # fmt: skip

@@ -67,7 +67,10 @@ def count_voters() -> Replacements:
             self._heard = heard  # type: ignore[attr-defined]
             if heard * 2 > len(state.members.voters):
                 self._lead()
+        else:
+            original(self, sender, message)
 
+    original = elections.Elections.on_vote_reply
     yield elections.Elections, "on_vote_reply", on_vote_reply
 
 

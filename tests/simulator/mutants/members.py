@@ -166,10 +166,10 @@ def listen_until_it_is_committed() -> Replacements:
 def stand_until_it_is_committed() -> Replacements:
     """A voter that an uncommitted change removes never becomes a candidate, although only its log is complete."""
 
-    def members(self: state.RaftState) -> MemberSet:
-        return self.configurations.current
+    def may_be_voter(self: state.RaftState) -> bool:
+        return self.address in self.members.voters
 
-    yield state.RaftState, "committed_members", property(members)
+    yield state.RaftState, "may_be_voter", property(may_be_voter)
 
 
 @mutant("a wiped disk", scenario=member_scenarios.a_new_disk_forgets_a_write)

@@ -16,7 +16,7 @@ from tests.simulator.mutants.mutant import Replacements, mutant
 
 @mutant("fig. 2", scenario=scenarios.a_leader_forgets_what_followers_had_in_its_last_term, nodes=5)
 def reset_the_match_index() -> Replacements:
-    """A leader counts entries that a follower stored in an earlier term, so two of five nodes commit a write."""
+    """A leader counts a follower for what it acknowledged in an earlier term, although those entries were replaced."""
 
     def reset(self, next_index, now):
         match_index = self.progress.match_index
