@@ -140,6 +140,25 @@ def refusal_of_new_write(node: Process) -> str:
     return answer.message
 
 
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("releases", [(PREVIOUS, None, PREVIOUS), (None, PREVIOUS, None)], ids=["one new", "two new"])
+def test_a_mixed_cluster_fails_over(make: Nodes, releases: tuple[str | None, ...]) -> None:
+    """Whichever node leads and is killed, the other two elect a leader and keep every write."""
+    addresses = sorted(own_addresses(3))  # so that a new node meets an old one with a lower and a higher address
+    nodes = [
+        make.new(release, own, [other for other in addresses if other != own])
+        for release, own in zip(releases, addresses, strict=True)
+    ]
+    start_all(nodes)
+    for killed in nodes:
+        killed.do("transfer_leadership", killed.address)
+        killed.do("increment", "writes")
+        killed.kill()
+        leader(nodes).do("increment", "writes")
+        start_all([killed])
+    assert equal_copies(nodes) == {"writes": 6}
+
+
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("leader_first", [True, False], ids=["leader first", "leader last"])
 def test_a_cluster_is_upgraded_node_by_node_under_load(make: Nodes, leader_first: bool) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from replidict.messages.peer_messages import RequestVote, VoteReply
+from replidict.messages.peer_messages import Fitness, RequestVote, VoteReply
 from replidict.raft.state import Role
 from tests.support.raft_parts import OPTIONS, TIMEOUT, Parts, a_node
 
@@ -87,27 +87,18 @@ def test_a_voter_grants_what_it_has_seen_itself(seen: Seen, granted: bool, pre: 
         assert a.state.term == (7 if granted and not pre else 6)
 
 
-def test_who_has_promised_a_vote_lets_the_other_stand_first() -> None:
-    """A node that has granted a pre-vote waits before it becomes a candidate. Otherwise two nodes that saw the same
-    crash could split the votes."""
+@pytest.mark.parametrize(("priority", "delay"), [(1, 0.0), (0, OPTIONS.heartbeat)])
+def test_a_tie_breaker_stands_last(priority: int, delay: float) -> None:
+    """After a crash, a node with `leader_priority=0` stands one heartbeat interval later than the others."""
     with a_node("11", term=5) as a:
-        see(a, "led by b", "closed b", "refused b")  # `b` leads term 6, and crashes
-        a.receive(a.elections.on_request_vote, "c", RequestVote(6, 2, 1, True))  # `c` asks for a pre-vote
-
-        # One heartbeat later, the node has only granted that pre-vote, for term 7.
-        a.now += OPTIONS.heartbeat
-        a.elections.tick()
-        assert a.sent_to("c") == [VoteReply(6, True, True, 7)]
-
-        # After another one, it asks for pre-votes itself.
-        a.now += OPTIONS.heartbeat
-        a.elections.tick()
-        assert a.sent_to("c")[1:] == [RequestVote(6, 2, 1, True)]
+        a.state.fitness = Fitness(priority, delay=0.0, willing=True, links=2, handovers=0)
+        see(a, "led by b", "closed b", "refused b")
+        assert delay <= a.elections.next_deadline() - a.now < delay + OPTIONS.heartbeat / 2
 
 
-@pytest.mark.parametrize(("dead_for", "waits"), [(0.0, OPTIONS.heartbeat), (1.0, TIMEOUT)])
+@pytest.mark.parametrize(("dead_for", "waits"), [(0.0, 3 * OPTIONS.heartbeat), (1.0, TIMEOUT)])
 def test_a_split_vote_is_soon_repeated(dead_for: float, waits: float) -> None:
-    """A node that has seen the leader's crash, but was not elected, tries again after one or two heartbeat intervals.
+    """A node that has seen the leader's crash, but was not elected, tries again after three to six heartbeats.
     Once the leader has been dead for an election timeout, it waits as long as usual, because votes may be that slow.
     """
     with a_node("11", term=5) as a:

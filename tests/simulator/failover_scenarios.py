@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import permutations
 
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
@@ -38,6 +39,34 @@ def a_killed_leader_is_replaced_at_once(cluster: Cluster) -> None:
     killed = _a_leader_without_lease(cluster)
     killed.crash()
     until(cluster, lambda: leader(cluster) is not None, "another leader", cluster.options.election_timeout / 2)
+
+
+def distant_voters_need_one_election(cluster: Cluster) -> None:
+    """Voters that are 80 ms apart don't split the vote when their leader is killed, although they stand together."""
+    cluster.network.delay = (0.04, 0.044)
+    killed = _a_leader_without_lease(cluster)
+    for _ in range(5):
+        cluster.loop.run_until(cluster.loop.now + 2)  # a node doesn't vote just after its start
+        term = _term(killed)
+        killed.crash()
+        until(cluster, lambda: leader(cluster) is not None, "another leader")
+        successor = leader(cluster)
+        if _term(successor) != term + 1:
+            raise Violation("manners", f"replacing {killed.address} took {_term(successor) - term} elections")
+        killed.start()
+        killed = successor
+
+
+def a_hopeless_candidate_holds_nobody_back(cluster: Cluster) -> None:
+    """Of five voters, the leader is killed. Only the survivor with the lowest address reaches a majority. It is
+    elected, although the others outrank it, and keep asking for its pre-vote."""
+    cluster.network.delay = (0.04, 0.044)
+    killed = _a_leader_without_lease(cluster)
+    cluster.loop.run_until(cluster.loop.now + 2)
+    lowest, *others = sorted(address for address in cluster.machines if address != killed.address)
+    cluster.network.block(list(permutations(others, 2)))
+    killed.crash()
+    until(cluster, lambda: leader(cluster) is cluster.machines[lowest], f"{lowest} leads", 2)
 
 
 def a_leader_without_power_is_missed_in_time(cluster: Cluster) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Any
 from unittest import mock
 
@@ -116,7 +117,7 @@ def silence_after_a_restart() -> Replacements:
 
     def init(self: elections.Elections, *arguments: Any) -> None:
         original(self, *arguments)
-        self._heard_leader_at = float("-inf")
+        self._heard_leader_at = -inf
 
     original = elections.Elections.__init__
     yield elections.Elections, "__init__", init
@@ -281,6 +282,18 @@ def evidence_that_the_leader_died() -> Replacements:
     yield LeaderDeath, "on_closed", on_closed
 
 
+@mutant("failover", scenario=failover_scenarios.distant_voters_need_one_election)
+def give_way() -> Replacements:
+    """Distant voters grant each other's pre-votes, and then split the vote."""
+    yield elections, "MOST_TIMES_TO_GIVE_WAY", 0
+
+
+@mutant("failover", scenario=failover_scenarios.a_hopeless_candidate_holds_nobody_back, nodes=5)
+def stop_giving_way() -> Replacements:
+    """The only voter that could win keeps giving way to candidates that can't."""
+    yield elections, "MOST_TIMES_TO_GIVE_WAY", inf
+
+
 @mutant("thesis 4.2.3", scenario=failover_scenarios.a_leader_that_loses_its_connections_leads_on)
 def a_refusal_beside_the_end_of_a_connection() -> Replacements:
     """A leader is deposed because its connections were closed, although it is alive."""
@@ -298,7 +311,7 @@ def a_voter_believes_its_own_eyes() -> Replacements:
 
     def on_request_vote(self: elections.Elections, sender: Peer, message: Any) -> None:
         if message.pre:
-            self._heard_leader_at = float("-inf")
+            self._heard_leader_at = -inf
         original(self, sender, message)
 
     original = elections.Elections.on_request_vote
