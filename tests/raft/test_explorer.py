@@ -28,7 +28,7 @@ def test_no_order_breaks_a_guarantee(case):
         ("follow-higher-terms", "write", "stuck"),
         ("count-voters", "repeated-vote", "two leaders"),
         ("one-vote-a-term", "rivals", "two leaders"),
-        ("vote-after-the-disk", "rivals", "two leaders"),
+        ("vote-after-the-disk", "impatient-rival", "two leaders"),
         ("own-vote-on-disk-first", "unsynced-vote", "two leaders"),
         ("vote-for-complete-logs-only", "three-to-one", "lost write"),
         ("terms-on-acknowledgements", "late-answer", "miscount"),

@@ -64,6 +64,10 @@ THREE = Case("a leads b and c.")
 
 WRITING = Case("a has sent entry 2 to b and c.", "write a")
 RIVALS = Case("The leader a has restarted, and b and c ask for pre-votes.", "crash a; run; timeout b; timeout c")
+IMPATIENT = Case(
+    "The leader a has restarted. b has given way to c, but now asks for pre-votes, too.",
+    "crash a; run; timeout c; deliver c b; timeout b",
+)
 AHEAD = Case(
     "The leader a has restarted, and has granted b a pre-vote.",
     "crash a; run; timeout b; deliver b a; deliver b c; cut b c; run bc",
@@ -155,6 +159,7 @@ DEEP_CASES = {
     "one-of-each": THREE.then("write, timeout, powercut"),
     "two-timeouts": THREE.then("write a, timeout b, timeout c"),
     "two-voters": TWO.then("write, remove, powercut, timeout, drop"),
+    "impatient-rival": IMPATIENT.then("powercut a"),
     "unsynced-vote": AHEAD.then("batch b, powercut b, timeout c"),
     "unsynced-write": THREE.then("write a, powercut a, timeout b"),
     "unsynced-removal": THREE.then("remove a b, powercut a, timeout b"),
