@@ -84,7 +84,8 @@ def test_the_printed_command_replays_a_run(capsys: pytest.CaptureFixture[str]) -
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_a_quiet_cluster_answers_everything(nodes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without faults, every write is acknowledged within two seconds, and the first leader leads to the end."""
-    # A seed may combine slow disks and links with callers that give up after 0.3 seconds.
+    # A seed may delay some messages beyond the election timeout, and have callers that give up after 0.3 seconds.
+    monkeypatch.setattr(run_under_faults, "_draw_world", lambda cluster, rng: None)
     monkeypatch.setattr(run_under_faults, "Workload", lambda **drawn: Workload(**drawn | {"timeout": (2.0, 2.0)}))
     result = simulate(12, nodes=nodes, changing=False, seconds=20, kinds=["clock rate"])
     assert result.violation is None, show(result, 100)
