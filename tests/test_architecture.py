@@ -48,7 +48,7 @@ LAYERS = [
     ["fsm"],
     ["runtime"],
     ["addresses", "options"],
-    ["errors", "token_keys", "version"],
+    ["certificate_chain", "errors", "token_keys", "version"],
     ["signals", "text"],
 ]
 """From top to bottom. A module imports from its own folder and from the layers below, but not from other

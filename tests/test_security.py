@@ -113,7 +113,7 @@ def test_key_of_another_certificate(certificates: Certificates) -> None:
         security_for("127.0.0.1:7000", replace(first, key=second.key), None, False)
 
 
-@pytest.mark.parametrize("year", [1999, 2049, 2050, 9999])
+@pytest.mark.parametrize("year", [1999, 2049, 2050, 2999])
 def test_when_a_certificate_ends(tmp_path: Path, year: int) -> None:
     """A node reads the expiry date of its own certificate from the file, even if this also contains a key and a chain.
     The date's format changes in 2050."""

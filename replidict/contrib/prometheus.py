@@ -62,7 +62,7 @@ OTHER_QUEUES = "(other)"
 MAX_QUOTAS = 200
 """How many quotas have a label of their own."""
 
-_CERTIFICATE = "When this node's certificate ends, in seconds since the epoch"
+_CERTIFICATE = "When this node's certificate or an authority in its chain expires, in seconds since the epoch"
 
 
 def _status_metrics(status: Status) -> Iterable[Metric]:
