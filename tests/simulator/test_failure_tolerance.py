@@ -1,10 +1,8 @@
 """Every member says how many more voters can be lost."""
 
-from itertools import combinations
+from itertools import combinations, permutations
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from replidict.options import Options
 from replidict.raft.failure_tolerance import tolerated
@@ -88,22 +86,37 @@ def test_a_member_that_is_cut_off_reports_none(five):
     until(cluster, lambda: [each.node.status().failure_tolerance for each in (alone, first)] == [0, 1], "both know")
 
 
-@given(st.data(), st.sets(st.sampled_from("abcdef"), min_size=1))
-def test_the_tolerance_is_never_too_high(data, voters):
-    """After losing any `tolerated` number of voters, one of the rest still reaches a majority. If all links are up, the
-    number is exact: one more loss would be too many.
-    """
-    healthy = data.draw(st.sets(st.sampled_from("abcdefg")))
-    # The pairs that can't reach each other.
-    cut = data.draw(st.sets(st.frozensets(st.sampled_from("abcdef"), min_size=2, max_size=2), max_size=4))
-    down = {one: [other for other in voters if {one, other} in cut] for one in voters}
-    count = tolerated(frozenset(voters), healthy, down)
-    up = voters & healthy
+def subsets(items):
+    return [frozenset(subset) for size in range(len(items) + 1) for subset in combinations(items, size)]
 
-    def survives(losses):
-        """Whether, after any `losses` healthy voters are lost, one of the rest reaches a majority."""
-        rests = [up.difference(lost) for lost in combinations(up, losses)]
-        return all(any(2 * len(rest.difference(down[one])) > len(voters) for one in rest) for rest in rests)
 
-    assert count == 0 or survives(count)
-    assert cut or not up or not survives(count + 1)
+def always_elects(running, down, majority):
+    """Whether some voter gets a majority, however the logs are ordered. A voter gets the votes of those that it reaches
+    and whose logs are no longer than its own. Equal logs would only add votes."""
+    return all(
+        any(len(set(order[: rank + 1]) - down[voter]) >= majority for rank, voter in enumerate(order))
+        for order in permutations(running)
+    )
+
+
+@pytest.mark.parametrize("size", range(1, 6))
+def test_the_tolerance_is_never_too_high(size):
+    """For all links, losses and orders of logs, the voters that are left after the tolerated losses can elect a leader.
+    If all links are up, one more loss would be too many. A healthy member without a vote doesn't count."""
+    voters = frozenset("abcde"[:size])
+    links = [frozenset(pair) for pair in combinations(voters, 2)]
+    for cut in subsets(links):
+        down = {one: {other for other in voters if {one, other} in cut} for one in voters}
+        leaderless = [running for running in subsets(voters) if not always_elects(running, down, size // 2 + 1)]
+        for healthy in subsets(voters):
+            fatal_losses = min(len(healthy - running) for running in leaderless if running <= healthy)
+            exact = max(fatal_losses - 1, 0)
+            reported = tolerated(voters, {*healthy, "standby"}, down)
+            assert reported <= exact, (cut, healthy)
+            assert cut or reported == exact
+
+
+def test_one_badly_linked_voter_costs_one_failure():
+    """If one of five voters reaches only the leader, a rolling restart that waits for a tolerance of 1 can go on."""
+    down = {"b": "e", "c": "e", "d": "e", "e": "bcd"}
+    assert tolerated(frozenset("abcde"), set("abcde"), down) == 1
