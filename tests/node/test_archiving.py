@@ -413,3 +413,41 @@ def test_a_program_that_runs_for_a_moment_renews_and_prunes_its_archive(tmp_path
         return not any("/000000000001-" in name for name in files_in(archive))
 
     wait_until(is_pruned, "the first segment is gone")
+
+
+@pytest.mark.slow
+def test_a_share_that_the_leader_has_not_mounted(tmp_path, archive, monkeypatch, caplog):
+    """A follower warns if its folder lacks what the leader has uploaded, and uploads that only once it leads. Entries
+    that are not worth an upload cause no warning."""
+    monkeypatch.setattr(upload.Uploader, "_tidy_interval", lambda self: 0.05)
+    addresses = free_addresses(3)
+    own_disk = tmp_path / "own disk"
+
+    def warnings_about(folder):
+        return caplog.text.count(f"can't find in the archive {folder} ")
+
+    with ExitStack() as stack:
+        nodes = [
+            stack.enter_context(open_member(tmp_path, addresses, number, archive=folder, options=OFTEN, timeout=60))
+            for number, folder in enumerate([archive, archive, own_disk])
+        ]
+        d = nodes[0]
+        increment_n(d, 1)
+        d.transfer_leadership(addresses[0])
+        increment_n(d, 1)
+        with d.lease(60):
+            wait_until_uploaded(*nodes)
+        wait_until(lambda: warnings_about(own_disk) > 3, "the member without the share warns")
+        caplog.clear()
+        wait_until(lambda: warnings_about(own_disk) > 3, "the followers have checked again")
+        assert not warnings_about(archive)
+
+        d.transfer_leadership(addresses[2])
+        wait_until(lambda: has_every_revision(own_disk, 2), "the new leader has filled its folder")
+        wait_until(lambda: addresses[2] in node_of(d).archived, "the old leader leaves the uploads to it")
+        increment_n(d, 1)
+        wait_until(lambda: warnings_about(archive), "the members with the share warn")
+        assert has_every_revision(archive, 2)
+
+        d.transfer_leadership(addresses[0])
+        wait_until(lambda: has_every_revision(archive, 3), "the share has caught up without another write")

@@ -474,3 +474,66 @@ def test_short_runs_also_check_the_older_segments(archive, node):
     for _ in range(20):
         node.uploader(archive).tidy()
     assert cut not in archive.files.values() and restorable(archive, node)[-1] == len(node.log)
+
+
+def garble_uploads(patch, garble):
+    write = Memory.write
+    patch.setattr(Memory, "write", lambda self, name, content: write(self, name, garble(content)))
+
+
+def deny(*arguments):
+    raise PermissionError("Access Denied")
+
+
+@pytest.mark.parametrize("revision", [0, 5], ids=["segment", "snapshot"])
+@pytest.mark.parametrize(
+    "garble", [lambda data: b"2000\r\n" + data, lambda data: data[::-1]], ids=["header", "same size"]
+)
+def test_an_upload_that_comes_back_damaged_has_failed(monkeypatch, revision, garble):
+    """A storage that changes every file never counts as up to date, and keeps no damaged file."""
+    archive = Memory()
+    node = Node(revision=revision)
+    uploader = node.uploader(archive)
+    garble_uploads(monkeypatch, garble)
+    for _ in range(3):
+        with pytest.raises(OSError, match="came back damaged"):
+            uploader.upload(node.write())
+    assert (uploader.reached, archive.files) == (0, {})
+
+
+def test_a_storage_that_begins_to_damage_uploads(monkeypatch):
+    """Once a listing has shown the damage, the archive stays behind until the storage works again."""
+    archive = Memory()
+    node = Node()
+    uploader = node.uploader(archive)
+    uploader.upload(node.write())
+    with monkeypatch.context() as patch:
+        garble_uploads(patch, lambda data: data[:-1])
+        uploader.upload(node.write())
+        for _ in range(3):
+            with pytest.raises(OSError, match="came back damaged"):
+                uploader.tidy()
+            assert uploader.reached == 0
+    uploader.tidy()
+    assert restorable(archive, node) == [1, 2]
+
+
+def test_an_archive_that_may_not_be_read_gets_its_uploads(monkeypatch):
+    """Reading an upload back is only a check, so it needs no permission."""
+    monkeypatch.setattr(Memory, "read", deny)
+    node = Node()
+    uploader = node.uploader(Memory())
+    uploader.upload(node.write())
+    assert uploader.reached == 1
+
+
+def test_the_pause_after_a_refused_snapshot_gives_the_reason(monkeypatch):
+    """The log shows only one error a minute, so each one must have the storage's reason."""
+    monkeypatch.setattr(Memory, "write", deny)
+    monkeypatch.setattr(upload, "clock", count().__next__)
+    monkeypatch.setattr(upload, "REST", HOUR)
+    node = Node(revision=5)
+    uploader = node.uploader(Memory())
+    for error in (PermissionError, ReplidictError):
+        with pytest.raises(error, match="Access Denied"):
+            uploader.upload(node.write())
