@@ -140,7 +140,8 @@ class Status:
     stays 0 as long as no connection is lost."""
 
     certificate_ends: float | None = None
-    """When the node's certificate expires, in seconds since the epoch, or None without TLS."""
+    """When the node's certificate expires, or that of an authority in its chain if that is sooner. It is in seconds
+    since the epoch, or None without TLS."""
 
     gil_wait: float = 0.0
     """How long the dict's thread in this process has recently waited each time it needed the GIL, in seconds. It is
@@ -192,12 +193,14 @@ class Status:
     failure_tolerance: int = 0
     """How many more voters can be lost right now without stopping writes: 1 with three healthy voters, and 2 with five.
     Check it before you stop a voter. A voter doesn't count while it is unreachable, catching up or out of disk space,
-    and a standby counts only once it votes. It is 0 while this node has no leader."""
+    and a standby counts only once it votes. It is 0 while this node has no leader. While links between voters are
+    down, it may be too low, but is never too high."""
 
     other_cluster: tuple[str, ...] = ()
     """Normally empty. The addresses at which this node has recently met a second cluster: one that `discover` has
-    found, or one that founders have created after they were started with empty directories. The two share no writes,
-    and an operator has to choose one. A node that is not a member yet lists the addresses of both."""
+    found, one that founders have created after they were started with empty directories, or the one from which this
+    node was recovered by mistake. The two share no writes, and an operator has to choose one. A node that is not a
+    member yet lists the addresses of both."""
 
     zone: str | None = None
     """The `zone` with which this node was opened."""

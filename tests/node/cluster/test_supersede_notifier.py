@@ -127,6 +127,8 @@ def test_a_majority_that_comes_back_stops(tmp_path: Path, stack: ExitStack, capl
             ):
                 old.open(number)
 
+    assert founder.status().other_cluster == ()
+
     # With empty directories, nodes can join at the old members' addresses.
     founder["k"] = "after"
     caplog.clear()
@@ -162,6 +164,7 @@ def test_an_old_cluster_that_lives_goes_on(
         return [line for line in logged(caplog, logging.ERROR, "the old cluster lives") if line.startswith(f"{by}: ")]
 
     wait_until(lambda: all(map(complaints, others)) and len(complaints(first)) == 2, "all three have logged it")
+    wait_until(lambda: set(founder.status().other_cluster) == set(others), "the founder reports the old cluster")
     time.sleep(1)  # the founder repeats its request some fifty times
     living[1]["k"] = "still old"
     assert living[0].get("k", linearizable=True) == "still old" and founder.get("k", linearizable=True) == "new"
