@@ -33,7 +33,8 @@ fi
 for name; do
     if [ ! -s "$name.pem" ]; then
         case "$name" in *:*) kind=IP ;; *[!0-9.]*) kind=DNS ;; *) kind=IP ;; esac
-        openssl req -new $key -subj "/CN=$name" -keyout "$name.key" -out "$name.request"
+        common_name=$(printf %.64s "$name") # the most that X.509 allows. Nodes check only subjectAltName.
+        openssl req -new $key -subj "/CN=$common_name" -keyout "$name.key" -out "$name.request"
         printf '%s\n' "subjectAltName=$kind:$name" "extendedKeyUsage=serverAuth,clientAuth" "keyUsage=digitalSignature" \
             "basicConstraints=CA:FALSE" "subjectKeyIdentifier=hash" "authorityKeyIdentifier=keyid" > "$name.extensions"
         openssl x509 -req -in "$name.request" -CA ca.pem -CAkey ca.key -CAcreateserial -days 825 \

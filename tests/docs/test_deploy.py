@@ -112,7 +112,10 @@ def test_a_certificate_after_the_key_was_away(tmp_path: Path) -> None:
     assert (tmp_path / "second.pem").read_text().startswith("-----BEGIN CERTIFICATE")
 
 
-@pytest.mark.parametrize(("name", "check"), [("10.0.0.1", "ip"), ("fd00::1", "ip"), ("1.example", "hostname")])
+@pytest.mark.parametrize(
+    ("name", "check"),
+    [("10.0.0.1", "ip"), ("fd00::1", "ip"), ("1.example", "hostname"), ("long." * 30 + "example", "hostname")],
+)
 def test_a_certificate_is_valid_for_its_name_or_address(tmp_path: Path, name: str, check: str) -> None:
     assert make_secrets(tmp_path, name).returncode == 0
     verify = ["openssl", "verify", "-CAfile", "ca.pem", f"-verify_{check}", name, f"{name}.pem"]
@@ -270,6 +273,14 @@ def test_pods_know_each_other() -> None:
     assert f"useradd --uid {pod['securityContext']['runAsUser']} " in (DEPLOY / "Containerfile").read_text()
     page = (ROOT / "docs/operations/containers.md").read_text()
     assert f"deploy/secrets.sh secrets {' '.join(f'{name}.{service}' for name in names)}\n" in page
+
+
+def test_pods_avoid_each_other_on_machines_without_a_zone() -> None:
+    """Anti-affinity keeps the pods apart. The scheduler ignores all spread constraints if a label of one is missing."""
+    [preference] = POD["affinity"]["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
+    [zones] = POD["topologySpreadConstraints"]
+    assert preference["podAffinityTerm"]["topologyKey"] == "kubernetes.io/hostname"
+    assert preference["podAffinityTerm"]["labelSelector"] == zones["labelSelector"]
 
 
 def test_a_busy_pod_is_not_killed() -> None:
