@@ -70,6 +70,7 @@ nav:
       - operations/security.md
       - operations/backup.md
       - operations/runbook.md
+      - operations/alerts.md
       - operations/upgrading.md
       - operations/containers.md
       - operations/logging.md
