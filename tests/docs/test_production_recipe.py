@@ -35,7 +35,7 @@ def arguments_for_real_machines():
 def test_five_machines_survive_the_loss_of_two(tmp_path):
     """Five nodes with the README's arguments still take writes after two voters are killed. Closing those two would
     prove nothing, because they would hand their votes to any standbys."""
-    program = NODE.format(arguments=arguments_for_real_machines())
+    program = NODE.format(arguments=arguments_for_real_machines().replace("voter_count=3", "voter_count=5"))
     peers = free_addresses(5)
     secret = secrets.token_hex(32)
     nodes = {}
@@ -79,3 +79,9 @@ def test_each_listed_machine_has_a_vote_and_the_same_port(name):
     text = (ROOT / name).read_text()
     [(machines, voter_count)] = re.findall(r"discover(.*:\d.*)\s*\W*voter.count\W+(\d+)", text)
     assert re.findall(r":(\d+)", machines) == ["9001"] * int(voter_count)
+
+
+def test_no_recipe_computes_the_voter_count():
+    """The length of `discover` is 1 for a DNS name, and 2 for a list of the other machines."""
+    files = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("replidict/contrib/**/*.py")]
+    assert [file for file in files if re.search(r"voter_count\W+len\(", file.read_text())] == []

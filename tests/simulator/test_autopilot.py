@@ -154,3 +154,12 @@ def test_overlapping_outages_evict_no_live_member(seed):
         assert len(members(cluster).voters) >= 3
         for machine in cluster.machines.values():
             scenarios.write(cluster, machine)
+
+
+@pytest.mark.parametrize(("voters", "standbys", "warnings"), [(1, 2, 1), (2, 1, 1), (1, 1, 0), (3, 1, 0)])
+def test_too_few_voters_among_enough_machines(voters, standbys, warnings, caplog):
+    """With one or two voters among three machines, the leader warns once."""
+    with new_cluster(1, voters, OPTIONS) as cluster, caplog.at_level("WARNING", "replidict"):
+        scenarios.start(cluster, standbys, voter_count=voters)
+        wait(cluster, 70)
+    assert caplog.text.count("losing one voter stops all writes") == warnings
