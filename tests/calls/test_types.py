@@ -500,3 +500,16 @@ def test_what_is_not_stored_does_not_count_towards_the_size(d):
     for kind, model in (CachingModel, CachingModel), (shortened, GridModel):
         d.sub("grids/", type=list[kind], exact=False)["a"] = [model.model_construct(rows=HUGE_ROWS)]
         assert d.sub("grids/", type=list[model])["a"] == [model(rows=[])]
+
+
+def test_a_model_is_stored_whose_references_only_its_owner_resolves(d):
+    """Measuring the inner model needs no adapter of its own."""
+
+    class Player(pydantic.BaseModel):
+        team: "Team | None" = None
+
+    class Team(pydantic.BaseModel):
+        players: list[Player]
+
+    d.sub("teams/", type=Team)["a"] = Team(players=[{}])
+    assert d["teams/a"] == {"players": [{"team": None}]}

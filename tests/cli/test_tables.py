@@ -182,7 +182,7 @@ def test_json_records_are_a_table(node, indent, is_array):
         ('{"uid": 1}\n{"uid": 2}', "line 1: it has no field 'id'"),
         ('{"id": 1}\r\r{"id": null}', "line 3: the key is missing"),
         ('{"id": 1}\n{"id": 1}', "line 2: duplicate key 1, first used on line 1"),
-        ('{"id": 1}\n7', "line 2: --key reads only objects"),
+        ('{"id": 1}\n[7]', "line 2: --key reads only objects"),
         ('{"id": 1}\n{"id": x}\n{"id": 3}', "line 2: "),
     ],
 )
