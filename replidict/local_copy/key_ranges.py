@@ -1,5 +1,5 @@
 """Reads several keys as they were at the same moment. Such a read never blocks the thread that applies log entries,
-and waits for it only briefly (see `PAUSES`).
+and waits for it only for a limited time (see `PAUSES` and `KeyMap.frozen_view`).
 
 Rules:
 

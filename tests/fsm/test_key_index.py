@@ -25,6 +25,7 @@ from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import encode, encode_key
 from replidict.local_copy import key_ranges
 from replidict.local_copy.key_ranges import count_entries, items_under, keys_in_order, pairs_in_order, within_a_step
+from replidict.runtime.threads import node_thread
 from tests.support.clusters import Dict, wait_until
 from tests.support.internals import copy_of
 from tests.support.line_interrupts import interrupt_at_line
@@ -142,6 +143,7 @@ def test_a_reader_waits_for_a_command_instead_of_copying(monkeypatch: pytest.Mon
     is done. Neither reads the whole dict."""
     machine = machine_after(*(put(key, 1) for key in "abc"))
     pairs_in_order(machine, "", None, 1)  # builds the index
+    machine.must_not_wait = lambda: False
     # Put the machine in the middle of a command that removes "a".
     machine.revision += 1
     at_rest = machine._overlay({"a": None})
@@ -278,7 +280,8 @@ def test_a_step_between_two_reads_is_noticed(d: Dict) -> None:
     assert within_a_step(machine, read) == (before + 1, before + 1)
     assert d.scan("y") == [("y", 1)]
     machine.settled -= 1  # as if an entry were being applied: the page is read from a copy, without waiting
-    assert pairs_in_order(machine, "y", None, None)[0] == before
+    with node_thread():
+        assert pairs_in_order(machine, "y", None, None)[0] == before
 
 
 def test_a_scan_that_is_always_disturbed_ends(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import threading
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -11,11 +12,14 @@ from unittest import mock
 import pytest
 
 from replidict.fsm import commands as cmd
-from replidict.fsm import key_index
+from replidict.fsm import key_index, key_map
 from replidict.fsm.key_index import KeyIndex
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import encode, encode_key
 from replidict.local_copy.key_ranges import count_keys, find_together, items_under, keys_in_order, pairs_in_order
+from replidict.runtime.threads import node_thread
+from tests.support.clusters import standing_still
+from tests.support.internals import copy_of
 from tests.support.line_interrupts import interrupt_at_line
 from tests.support.state_machine import apply_next, apply_operation, machine_after, perform
 from tests.support.storage import put
@@ -126,3 +130,68 @@ def test_other_writes_do_not_make_a_read_start_over(name: str, monkeypatch: pyte
     assert READS[name](machine) == expected
     # The index was read at most once, and at least one key was added.
     assert index_read.call_count <= 1 <= next(numbers)
+
+
+@pytest.mark.parametrize("read", [*READS.values(), StateMachine.count], ids=[*READS, "len"])
+def test_a_read_outlasts_a_long_update_without_copying(read: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A read waits for a command that takes as long as a thousand of its pauses."""
+    machine = _machine()
+    machine.must_not_wait = lambda: False
+    machine.revision += 1
+    final_map = machine._overlay({})
+    pauses = itertools.count()
+
+    def pause() -> None:
+        if next(pauses) == 1000:
+            machine.readable = final_map
+            machine.settled = machine.revision
+
+    monkeypatch.setattr(key_map, "pause", pause)
+    monkeypatch.setattr(key_map.Overlay, "copy", mock.Mock(side_effect=AssertionError("it was copied")))
+    assert read(machine) == read(machine)
+
+
+def test_only_the_nodes_thread_does_not_wait_for_a_change(d: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A finalizer may have interrupted the change in that thread. Other readers wait, but not for ever."""
+    machine = copy_of(d).machine
+    pause = mock.Mock()
+    monkeypatch.setattr(key_map, "pause", pause)
+    d["key"] = 1
+    with standing_still(d), mock.patch.object(machine, "revision", machine.revision + 1):
+        with node_thread():
+            assert (d.get_many(["key"]), pause.called) == ({"key": 1}, False)
+        assert (d.get_many(["key"]), pause.called) == ({"key": 1}, True)
+
+
+@pytest.mark.parametrize("is_sorted", [True, False], ids=["sorted keys", "queued keys"])
+def test_a_read_waits_longer_for_the_reader_of_more_keys(is_sorted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With many keys, a read outwaits a slow reader instead of copying them."""
+    machine = _machine()
+    apply_operation(machine, cmd.Update([(encode_key(f"new {number}"), encode(1)) for number in range(100)]))
+    if is_sorted:
+        count_keys(machine, "")
+    busy_lock = mock.Mock(_is_owned=lambda: False, acquire=lambda _, timeout: timeout > 100 * key_index.READER_TIMEOUT)
+    copy = mock.Mock(wraps=machine.copy)
+    monkeypatch.setattr(key_index, "KEYS_PER_TIMEOUT", 1)
+    monkeypatch.setattr(machine.key_index, "_reader_lock", busy_lock)
+    monkeypatch.setattr(machine, "copy", copy)
+    assert (count_keys(machine, "k"), copy.call_count) == (5, 0)
+
+
+def test_a_handler_that_has_interrupted_a_reader_may_read_and_join_readers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Neither the handler nor a thread that it waits for uses the half-updated index. Each reads from a copy."""
+    machine = _machine()
+    apply_operation(machine, put("k1", 0))
+    update = machine.key_index._update
+    counts = []
+
+    def interrupted_update(*change: Any) -> None:
+        counts.append(count_keys(machine, "k"))
+        worker = threading.Thread(target=lambda: counts.append(count_keys(machine, "k")))
+        worker.start()
+        worker.join()
+        update(*change)
+
+    monkeypatch.setattr(machine.key_index, "_update", interrupted_update)
+    assert count_keys(machine, "k") == 6
+    assert counts == [6, 6]
