@@ -66,7 +66,7 @@ class WaitingIterator(BaseIterator[Given]):
     def __del__(self) -> None:
         reader: Reader[Given] | None = getattr(self, "_reader", None)  # missing if `__init__` raised
         if reader is not None:
-            reader.cursor.close()
+            reader.close()
 
 
 class Watch(BaseWatch[K, V], WaitingIterator[Change[K, V]]):

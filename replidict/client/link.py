@@ -198,7 +198,8 @@ class NodeLink(ABC):
                 self._verify(index)
             answer(index)
 
-        if not self.request(msg.AskIndex, on_reply, post):
+        # Requests to a node that hangs would pile up in the connection.
+        if self.copy.stuck or not self.request(msg.AskIndex, on_reply, post):
             answer(None)
 
     def _verify(self, read_index: int) -> None:

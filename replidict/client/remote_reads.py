@@ -57,7 +57,7 @@ class RemoteReads(Reads):
     @property
     @override
     def waiting(self) -> bool:
-        return bool(self.new) and self.is_served and len(self._sent) < IN_FLIGHT
+        return bool(self.new) and self.is_served and len(self._sent) < IN_FLIGHT and not self._link.copy.stuck
 
     @override
     def next_deadline(self) -> float:
@@ -69,8 +69,6 @@ class RemoteReads(Reads):
             read = self.new.popleft()
             if not read.abandoned:
                 self._send(read)
-        while self.new and self.new[0].abandoned:  # so that they don't pile up while there is no node
-            self.new.popleft()
 
     def _send(self, read: Read) -> None:
         """Send a query. For a linearizable read of copied keys, send an empty one, which only waits for the leader."""
@@ -112,7 +110,8 @@ class RemoteReads(Reads):
                 del self.recent[next(iter(self.recent))]
 
     def take_abandoned(self) -> list[int]:
-        """Forget the reads whose callers have stopped waiting, and return their numbers."""
+        """Forget the sent reads whose callers have stopped waiting, and return their numbers. That makes room for more,
+        so call it only when the node shows signs of life."""
         numbers = [number for number, read in self._sent.items() if read.abandoned]
         for number in numbers:
             del self._sent[number]

@@ -18,6 +18,7 @@ from operator import attrgetter
 
 from typing_extensions import override
 
+from replidict.client.unsent import keep_only
 from replidict.errors import HistoryLost
 from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy.watch_history import BATCH_BYTES, CHANGE_BYTES, Cursor, History, Interest, lost_history
@@ -137,11 +138,12 @@ class RemoteWatches:
         return descriptions
 
     def take_closed(self) -> list[int]:
-        """Forget the watches that were closed, and return their numbers."""
-        numbers = [number for number, history in list(self._histories.items()) if history.cursor.closed]
-        for number in numbers:
+        """Forget the watches that were closed, and return the numbers of those that the node knows."""
+        closed = {number: history for number, history in list(self._histories.items()) if history.cursor.closed}
+        for number in closed:
             del self._histories[number]
-        return numbers
+        keep_only(self.new, lambda number: number in self._histories)
+        return [number for number, history in closed.items() if history.is_described]
 
     def on_update(self, confirmed: list[Watching], events: list[WatchEvent], revision: int) -> None:
         """Apply an update: add its events to their watches, and advance all confirmed watches to `revision`. The events
