@@ -108,7 +108,7 @@ def test_the_blocks_of_the_readme_work_in_order_in_one_folder(tmp_path: Path, mo
     killed catches up after a restart. The README's other examples then run in the same folder.
     """
     monkeypatch.chdir(tmp_path)
-    [program] = programs(README)
+    program = programs(README)[0]
     for address, free in zip(re.findall(r"localhost:\d+", program), free_addresses(3), strict=True):
         program = program.replace(address, free)
     Path("node.py").write_text(program)

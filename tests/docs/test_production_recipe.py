@@ -27,7 +27,7 @@ with ReplicatedDict(path, address=address, {arguments}) as d:
 
 def arguments_for_real_machines():
     """Return the arguments that the README gives for real machines, as source code."""
-    [arguments] = re.findall(r"`(discover=[^`]+)`", (ROOT / "README.md").read_text())
+    [arguments] = re.findall(r", (discover=.+)", (ROOT / "README.md").read_text())
     return arguments
 
 

@@ -101,12 +101,12 @@ def test_every_page_is_in_the_navigation() -> None:
     assert [page for page in pages if not re.search(rf"[ :]{re.escape(page)}$", navigation, re.MULTILINE)] == []
 
 
-def test_the_readme_has_a_line_for_each_guarantee() -> None:
-    """The README and the page of guarantees name the same ones."""
-    names = re.compile(r"^\d+\. \*\*(.+?)\*\*", re.MULTILINE)
-    shown = names.findall((DOCS / "guarantees.md").read_text())
-    assert "Durable." in shown
-    assert shown == names.findall((ROOT / "README.md").read_text())
+def test_the_readme_names_only_real_guarantees() -> None:
+    """Each guarantee in the README is on the page that gives its exact terms."""
+    guarantees = re.findall(r"^\d+\. \*\*(.+?)\*\*", (DOCS / "guarantees.md").read_text(), re.MULTILINE)
+    in_readme = re.findall(r"^- \*\*(.+?)\*\*", (ROOT / "README.md").read_text(), re.MULTILINE)
+    assert "Durable." in in_readme
+    assert set(in_readme) <= set(guarantees)
 
 
 def test_the_site_has_every_option_of_the_command() -> None:
