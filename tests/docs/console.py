@@ -4,11 +4,12 @@
 
 In a block, lines that begin with "$ " are commands, which a backslash continues on the next line. The lines after a
 command are its output. Free ports take the place of those on the page. Of what differs from run to run (ids, times,
-sizes, indices), only the form is compared.
+sizes, indices), only the form is compared. "..." stands for any output.
 """
 
 from __future__ import annotations
 
+import doctest
 import os
 import re
 import selectors
@@ -42,7 +43,7 @@ _VOLATILE = [
     (r"\b\d+(\.\d+)? ([KMG]iB|bytes)\b", "SIZE"),
     (r"^(set|get|get --local) +\d.*", r"\1 FIGURES"),
     (r"^ *\d+ +\d+ +(yes|unknown) ", r"N N \1 "),
-    (r"(localhost:\d+) +\d+ +\d+ +", r"\1 N N "),
+    (r"((?:localhost|127\.0\.0\.1):\d+) +\d+ +\d+ +", r"\1 N N "),
     (r"(?<=SECONDS ago )(\d+\.\d ms|-)(?= )", "ROUND_TRIP"),  # the leader, which may be any member, has none
     (r"\b\d+\.\d+\b", "FLOAT"),
     (r'("(term|match_index|commit_index|applied_index|digest_index|log_entries|log_bytes)": ?)\d+', r"\1N"),
@@ -136,13 +137,20 @@ def form(text: str) -> list[str]:
     return [line.rstrip() for line in text.splitlines()]
 
 
+def matches(output: str, expected: str) -> bool:
+    """Whether an output has the form that a page shows."""
+    shown = "\n".join(form(expected))
+    printed = "\n".join(form(output))
+    return doctest.OutputChecker().check_output(shown, printed, doctest.ELLIPSIS | doctest.DONT_ACCEPT_TRUE_FOR_1)
+
+
 def perform(bash: Shell, step: Step) -> str:
     """Run the command of a step, and return its output. If it changes nothing, repeat it until the output is as
     expected."""
     deadline = time.monotonic() + TIMEOUT
     while True:
         output = bash.run(step.command)
-        if form(output) == form(step.expected) or not LOOKS.match(step.command) or time.monotonic() > deadline:
+        if matches(output, step.expected) or not LOOKS.match(step.command) or time.monotonic() > deadline:
             return output
         time.sleep(0.2)
 
@@ -155,7 +163,7 @@ def check(path: Path, directory: Path) -> None:
         for step in steps:
             output = perform(bash, step)
             line = page.count("\n", 0, step.start)
-            assert form(output) == form(step.expected), f"{path.name}:{line}: $ {step.command}\n{output}"
+            assert matches(output, step.expected), f"{path.name}:{line}: $ {step.command}\n{output}"
 
 
 def rewrite(path: Path) -> None:
@@ -170,7 +178,7 @@ def rewrite(path: Path) -> None:
             if LOOKS.match(step.command):
                 time.sleep(3)  # the output to wait for is not known yet, so give the nodes some time
             output = bash.run(step.command)
-            pieces += [page[at : step.start], step.expected if form(output) == form(step.expected) else output]
+            pieces += [page[at : step.start], step.expected if matches(output, step.expected) else output]
             at = step.end
     path.write_text("".join(pieces) + page[at:])
 

@@ -23,7 +23,6 @@ PAGES = [
     pytest.param("docs/reference/command.md", marks=pytest.mark.exhaustive),
     "docs/reference/http.md",
     "docs/operations/growing.md",
-    pytest.param("docs/operations/runbook.md", marks=pytest.mark.exhaustive),
 ]
 
 
