@@ -41,7 +41,7 @@ TRIES = 3
 
 PAUSES = 50
 """The maximum number of times that a read pauses to let the thread that applies log entries finish an entry. There must
-be a limit, because the read may run in a signal handler that has interrupted that thread."""
+be a limit, because the read may run in a finalizer that has interrupted that thread."""
 
 _filling = threading.Lock()
 _filling_threads: set[int] = set()  # the id of the thread that holds `_filling`, if any
@@ -303,7 +303,9 @@ def _with_view(
     for _ in range(TRIES):
         index = _get_or_build_index(machine)
         view = machine.frozen_view(hide=hide, if_small=True)
-        if view is not None and index is not None and index is machine.key_index:  # it has not been replaced
+        if view is None:
+            break
+        if index is not None and index is machine.key_index:  # it has not been replaced
             result = read(index, view)
             if result is not None:
                 return result

@@ -134,15 +134,16 @@ def test_other_writes_do_not_make_a_read_start_over(name: str, monkeypatch: pyte
 
 @pytest.mark.parametrize("read", [*READS.values(), StateMachine.count], ids=[*READS, "len"])
 def test_a_read_outlasts_a_long_update_without_copying(read: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A read waits for a command that takes as long as a thousand of its pauses."""
+    """A read waits for a command that takes as long as a hundred of its pauses, if there are enough keys."""
     machine = _machine()
+    apply_operation(machine, cmd.Update([(encode_key(f"new {number}"), encode(1)) for number in range(1000)]))
     machine.must_not_wait = lambda: False
     machine.revision += 1
     final_map = machine._overlay({})
     pauses = itertools.count()
 
     def pause() -> None:
-        if next(pauses) == 1000:
+        if next(pauses) == 100:
             machine.readable = final_map
             machine.settled = machine.revision
 
@@ -161,6 +162,7 @@ def test_only_the_nodes_thread_does_not_wait_for_a_change(d: Any, monkeypatch: p
         with node_thread():
             assert (d.get_many(["key"]), pause.called) == ({"key": 1}, False)
         assert (d.get_many(["key"]), pause.called) == ({"key": 1}, True)
+        assert pause.call_count < 100  # copying so few keys is quicker
 
 
 @pytest.mark.parametrize("is_sorted", [True, False], ids=["sorted keys", "queued keys"])
