@@ -6,12 +6,12 @@ The files may also contain unrelated or replaced certificates, so this module fo
 from __future__ import annotations
 
 import base64
+import codecs
 import os
 import re
 import ssl
 import time
 import warnings
-from pathlib import Path
 from typing import NamedTuple
 
 from cryptography import x509
@@ -74,7 +74,9 @@ def _end_of(certificate: x509.Certificate) -> float:
 
 def _certificates_in(file: str | os.PathLike[str]) -> list[x509.Certificate | None]:
     """Return the certificates in a PEM file, with None for each one that `cryptography` can't parse."""
-    blocks = re.findall(b"BEGIN [A-Z0-9 ]*CERTIFICATE-----(.+?)-----END", Path(file).read_bytes(), re.DOTALL)
+    with open(file, "rb") as pem:
+        content = pem.read().replace(codecs.BOM_UTF8, b"")
+    blocks = re.findall(b"^-----BEGIN [A-Z0-9 ]*CERTIFICATE-----(.+?)-----END", content, re.DOTALL | re.MULTILINE)
     return [_parse(block) for block in blocks]
 
 

@@ -1,5 +1,6 @@
 """`certificate_ends` and its warning follow the chain that really signs a node's certificate."""
 
+import os
 import ssl
 import time
 from datetime import UTC, datetime, timedelta
@@ -11,6 +12,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from replidict.certificate_chain import first_expiry
 from replidict.errors import SecurityError
 from replidict.security import DAY, TLS, security_for
 
@@ -150,3 +152,15 @@ def test_a_certificate_that_only_openssl_can_parse_keeps_its_date(load):
     with pytest.raises(ValueError, match="EncodedDefault"):
         x509.load_der_x509_certificate(malformed)
     assert days_left(load(ssl.DER_cert_to_PEM_cert(malformed), pem("root/root/90"))) == 50
+
+
+def test_a_certificate_that_is_commented_out_does_not_count(load):
+    """OpenSSL ignores it, too."""
+    renewed = "".join(f"# {line}" for line in pem("root/root/90").splitlines(keepends=True))
+    assert days_left(load(pem("node/root/50"), renewed + pem("root/root/20"))) == 20
+
+
+def test_paths_may_be_bytes(load):
+    """`ssl` accepts them."""
+    security = load(pem("node/root/50"), pem("root/root/20"))
+    assert first_expiry(os.fsencode(security.tls.cert), os.fsencode(security.tls.ca)).ends == security.certificate_ends

@@ -11,6 +11,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -18,6 +19,7 @@ from prometheus_client import CollectorRegistry
 from replidict import Archive, HistoryLost, LeaseLost, Options, ReplicatedDict, StorageError
 from replidict.contrib.prometheus import Collector
 from replidict.node import archiving
+from replidict.node.archiving import Archiving
 from replidict.node.cluster import founding_guard
 from replidict.node.lifecycle import node_runner
 from replidict.runtime.threads import clock
@@ -451,3 +453,11 @@ def test_a_share_that_the_leader_has_not_mounted(tmp_path, archive, monkeypatch,
 
         d.transfer_leadership(addresses[0])
         wait_until(lambda: has_every_revision(archive, 3), "the share has caught up without another write")
+
+
+@pytest.mark.parametrize(("problem", "is_checked"), [(None, True), ("the share is gone", False)])
+def test_a_former_leader_does_not_take_a_check_of_its_folder_for_a_recovery(problem, is_checked):
+    """After any job that succeeds, it would log that the archive works again."""
+    uploader = Mock(expected=1, check_at=-1.0)
+    job = Archiving._next_job(Mock(_uploader=uploader, _problem=problem), Mock(may_upload=False))
+    assert (job is uploader.check_folder) == is_checked
