@@ -20,7 +20,7 @@ from replidict.testing.simulator.machine import Machine, nothing
 from tests.simulator.all_faults import back_up
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.operators import Operator
-from tests.simulator.scenarios import leader, put, until, wait_for_leader
+from tests.simulator.scenarios import leader, put, until, wait_for_leader, without_handovers
 
 Reply = list[tuple[Verdict, str]]
 
@@ -108,6 +108,7 @@ def who_is_let_go_takes_it_back(cluster: Cluster) -> None:
             now.wake()
         cluster.loop.run_until(cluster.loop.now + 0.5)
     until(cluster, lambda: elected.state.is_leader, "the one that was to go leads")
+    without_handovers(cluster)  # or another leader would undo the removal instead
     knows.resume()
     first.start()
     until(cluster, lambda: goes.address in held.state.members.voters, "it takes the change back")
