@@ -281,7 +281,7 @@ class NetworkLink(NodeLink):
         if health.first_current is None or not health.is_current:
             why = (
                 f"has found no node that is up to date, so plain reads may return old values until it does. It has "
-                f"the copy of {self.address}. Check that a majority of the members is running and reachable"
+                f"the copy of {self.address}. Check that a majority of the voters is running and reachable"
             )
             self._log_throttle.log("old copy", now, why)
         self.copy.show_copy()

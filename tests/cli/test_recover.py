@@ -159,6 +159,7 @@ def test_it_shows_the_disks_and_asks(disks: list[Path], addresses: list[str]) ->
     assert f"Missing here: 1 of 3 voters, {addresses[0]}" in done.output and "none is lost" in done.output
     assert re.search(r"not known to be committed, which will be: [1-9]", done.output)
     assert "Continue with" in done.output
+    assert "furthest" not in recover(disks[2], answer="n\n").output  # there is nothing to compare it with
     for disk, files in zip(disks, before, strict=True):
         assert files_except_lock(disk) == files
 
