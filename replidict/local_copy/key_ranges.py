@@ -350,7 +350,7 @@ def _get_or_build_index(machine: StateMachine) -> KeyIndex | None:
         _filling_threads.add(thread_id)
         index = machine.key_index  # another thread may have built it meanwhile
         if index is None or not index.filled:
-            index = KeyIndex()
+            index = KeyIndex(must_not_wait=in_node_thread)
             machine.key_index = index
             index.fill(machine.copy())
     finally:

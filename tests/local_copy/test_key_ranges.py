@@ -167,7 +167,7 @@ def test_only_the_nodes_thread_does_not_wait_for_a_change(d: Any, monkeypatch: p
 
 @pytest.mark.parametrize("is_sorted", [True, False], ids=["sorted keys", "queued keys"])
 def test_a_read_waits_longer_for_the_reader_of_more_keys(is_sorted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With many keys, a read outwaits a slow reader instead of copying them."""
+    """With many keys, a read outwaits a slow reader instead of copying them, except in the node's thread."""
     machine = _machine()
     apply_operation(machine, cmd.Update([(encode_key(f"new {number}"), encode(1)) for number in range(100)]))
     if is_sorted:
@@ -178,6 +178,8 @@ def test_a_read_waits_longer_for_the_reader_of_more_keys(is_sorted: bool, monkey
     monkeypatch.setattr(machine.key_index, "_reader_lock", busy_lock)
     monkeypatch.setattr(machine, "copy", copy)
     assert (count_keys(machine, "k"), copy.call_count) == (5, 0)
+    with node_thread():
+        assert (count_keys(machine, "k"), copy.call_count) == (5, 1)
 
 
 def test_a_handler_that_has_interrupted_a_reader_may_read_and_join_readers(monkeypatch: pytest.MonkeyPatch) -> None:
