@@ -36,10 +36,15 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     names = [each.name for each in BENCHMARKS]
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=DESCRIPTION)
     parser.add_argument("names", nargs="*", type=present_name, metavar="name", help=f"some of: {', '.join(names)}")
-    parser.add_argument("--all", action="store_true", help="run the long suite, which takes about an hour")
+    parser.add_argument("--all", action="store_true", help="run the long suite, which takes about two hours")
     parser.add_argument("--list", action="store_true", help="say what each benchmark measures, and stop")
     parser.add_argument("--quick", action="store_true", help="a short smoke run, whose figures mean little")
-    parser.add_argument("--runs", type=int, default=None, help="rounds of a long benchmark (default 3; quick: 1)")
+    parser.add_argument(
+        "--runs",
+        type=int,
+        default=None,
+        help="rounds of a long benchmark (default 3; for headline figures: 7; quick: 1)",
+    )
     parser.add_argument(
         "--publish",
         action="store_true",
@@ -93,6 +98,17 @@ def chosen_by(options: argparse.Namespace) -> list[Benchmark]:
     return [each for each in BENCHMARKS if each.name in names]
 
 
+def rounds_of(benchmark: Benchmark, options: argparse.Namespace) -> int:
+    if not benchmark.repeated:
+        return 1
+    if options.runs:
+        return int(options.runs)
+    if options.quick:
+        return 1
+    is_headline = benchmark.name in page.benchmarks_of(page.TABLES["headlines"]).values()
+    return 7 if is_headline else 3
+
+
 def default_directory() -> Path:
     """Return the temporary directory, or the repository's if that one is in memory, where syncing costs nothing."""
     temporary = Path(tempfile.gettempdir())
@@ -143,11 +159,11 @@ def measure(options: argparse.Namespace, saved: Saved) -> bool:
     parent = (options.directory or default_directory()).resolve()
     progress = Progress()
     with tempfile.TemporaryDirectory(prefix="replidict-benchmarks-", dir=parent) as directory:
-        settings = Settings(Path(directory), options.quick, peers)
+        settings = Settings(Path(directory), options.quick, peers, all_cases=not options.publish)
         about = {**describe(Path(directory), peers), "quick": options.quick, "left out": left_out}
         print(heading(about, parent), flush=True)
         for number, benchmark in enumerate(chosen, 1):
-            runs = (options.runs or (1 if options.quick else 3)) if benchmark.repeated else 1
+            runs = rounds_of(benchmark, options)
             label = f"{benchmark.name} ({number} of {len(chosen)})" if len(chosen) > 1 else benchmark.name
             result = run(benchmark, settings, runs, progress, label)
             result.about = {**about, "runs": runs}

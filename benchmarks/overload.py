@@ -34,7 +34,7 @@ from benchmarks.support.processes import ROOT, exit_on_signals
 from benchmarks.systems import etcd
 from replidict import LockLost, NotCommitted, ReplicatedDict
 
-WAYS = {"submit": "`submit`", "coroutines": "coroutines", "programs": "20 connections", "etcd": "etcd"}
+WAYS = {"submit": "`submit`", "coroutines": "coroutines", "programs": "20 connections", "etcd": "etcd, Python client"}
 VALUE = os.urandom(15_000)
 IN_FLIGHT = 256
 CONNECTIONS = 20

@@ -168,7 +168,6 @@ def failover(voters: int, round_trip: float) -> list[object]:
 
 def readers(number: int, seconds: float = 0.5) -> list[object]:
     """Return a row of the table for read replicas: three voters, and `number` members without a vote."""
-    latencies = []
     messages = []
     behind = 0
     for seed in SEEDS:
@@ -180,12 +179,11 @@ def readers(number: int, seconds: float = 0.5) -> list[object]:
             idle = world.network.messages - before
             before = world.network.messages
             took = times(world, leader, seconds)
-            latencies.append(median(took))
             messages.append((world.network.messages - before - idle) / len(took))
             assert leader.node is not None
             index = leader.node.engine.state.last_applied
             behind += sum(m.node is None or m.node.engine.state.last_applied < index for m in world.machines.values())
-    return [number, milliseconds(median(latencies)), f"{median(messages):.0f}", behind]
+    return [number, f"{median(messages):.0f}", behind]
 
 
 DISTANCES = ((3, 0.02), (3, 0.08), (5, 0.08), (3, 0.2), (7, 0.2))
@@ -196,7 +194,7 @@ ROWS: dict[str, tuple[str, Callable[[], Iterator[list[object]]]]] = {
         "Voters; Round trip; Leader killed; Power cut; Needless elections",
         lambda: starmap(failover, DISTANCES),
     ),
-    "readers": ("Replicas; Write latency; Messages per write; Replicas left behind", lambda: map(readers, (0, 10, 20))),
+    "readers": ("Replicas; Messages per write; Replicas left behind", lambda: map(readers, (0, 10, 20))),
 }
 """The tables by name: their column titles and their rows."""
 

@@ -14,7 +14,7 @@ from typing import Any
 from typing_extensions import override
 
 from benchmarks.support.processes import Child, Program, cpu_seconds, kill_process, wait_until
-from benchmarks.systems import etcd, hashicorp
+from benchmarks.systems import etcd, hashicorp, pysyncobj
 from replidict.testing.cluster import free_addresses
 from replidict.transport import unix
 
@@ -204,7 +204,7 @@ def etcd_members(root: Path, count: int) -> list[Member]:
 
 _MEMBERS: dict[str, Callable[..., list[Member]]] = {
     "replidict": partial(embedded, "replidict"),
-    "PySyncObj": partial(embedded, "PySyncObj"),
+    **{name: partial(embedded, "PySyncObj", settings=settings) for name, settings in pysyncobj.SETTINGS.items()},
     "etcd": etcd_members,
     "hashicorp/raft": raft_members,
     "diskcache": partial(embedded, "diskcache"),

@@ -24,11 +24,35 @@ SAMPLE = 4096
 
 TEXT = "a short string"
 
+RECORD = {
+    "id": 1_234_567,
+    "paid": True,
+    "customer": {"name": "Example Ltd", "address": {"street": "1 Example Street", "postcode": "12345"}},
+    "items": [
+        {
+            "sku": f"sku-{number:06d}",
+            "title": f"The title of item number {number}",
+            "quantity": number + 1,
+            "price": number + 0.99,
+            "tags": ["new", "on sale"],
+        }
+        for number in range(20)
+    ],
+}
+"""A nested record of about 2 kB."""
+
 SWITCH_INTERVAL = sys.getswitchinterval()
 
 
 def key_of(number: int) -> str:
     return f"key-{number:08d}"
+
+
+def value_of(kind: str, size: int) -> Value:
+    """Return the "record", or random "text" or "bytes" of this size."""
+    if kind == "record":
+        return RECORD
+    return os.urandom(size // 2).hex() if kind == "text" else os.urandom(size)
 
 
 class Jobs:
@@ -62,15 +86,34 @@ class Jobs:
         store.dict.scan()
         return perf_counter() - start
 
-    def writes(self, *, threads: int, seconds: float, value_bytes: int = 100, keys: int = 1000) -> dict[str, Any]:
-        """Write to `keys` different keys, from several threads."""
-        store = self._store
-        value = os.urandom(value_bytes)
+    def writes(
+        self,
+        *,
+        threads: int,
+        seconds: float,
+        kind: str = "bytes",
+        value_bytes: int = 100,
+        keys: int = 1000,
+        pipelined: bool = False,
+    ) -> dict[str, Any]:
+        """Write to `keys` different keys, from several threads. If `pipelined`, one thread keeps as many writes in
+        flight instead."""
+        store: Any = self._store  # not every system can pipeline
+        value = value_of(kind, value_bytes)
+        if pipelined:
+            return dict(store.pipelined_writes(samples(1, keys)[0], value, threads, seconds))
         return run_threads(lambda key: store.set(key, value), samples(threads, keys), seconds)
 
-    def reads(self, *, threads: int, seconds: float, kind: str, keys: int = 1000) -> dict[str, Any]:
-        operation = self._store.get if kind == "local" else self._store.strong_get
-        return run_threads(operation, samples(threads, keys), seconds)
+    def reads(
+        self, *, threads: int, seconds: float, kind: str, keys: int = 1000, pipelined: bool = False
+    ) -> dict[str, Any]:
+        """Like `writes`, for reads that are "local" or "linearizable", or local reads of a "record"."""
+        store: Any = self._store
+        if pipelined:
+            return dict(store.pipelined_reads(samples(1, keys)[0], threads, seconds, local=kind != "linearizable"))
+        get_record = getattr(store, "get_record", store.get)  # only etcd leaves the decoding to its caller
+        operations = {"local": store.get, "linearizable": store.strong_get, "record": get_record}
+        return run_threads(operations[kind], samples(threads, keys), seconds)
 
     def first_reads(self) -> dict[str, Any]:
         """Time half of the 100,000 local reads that replidict checks for lost changes."""
@@ -85,19 +128,27 @@ class Jobs:
         """Store the short strings that `reads` reads."""
         self._store.update({key_of(number): TEXT for number in range(keys)})
 
-    def load(self, *, keys: int, piece: int, threads: int = 1, value_bytes: int = 10, first: int = 0) -> dict[str, Any]:
+    def fill_with_records(self, *, keys: int = 1000) -> None:
+        for start in range(0, keys, 20):
+            self._store.update({key_of(number): RECORD for number in range(start, start + 20)})
+
+    def load(
+        self, *, keys: int, piece: int, threads: int = 1, value_bytes: int = 10, first: int = 0, pipelined: bool = False
+    ) -> dict[str, Any]:
         """Store keys by `update`, with `piece` keys in each call. The dicts are made before the clock starts."""
         value: Value = os.urandom(value_bytes)
         pieces = [
             {key_of(number): value for number in range(start, min(start + piece, first + keys))}
             for start in range(first, first + keys, piece)
         ]
-        update = self._store.update
-        start = perf_counter()
-        with ThreadPoolExecutor(threads) as pool:
-            for _ in pool.map(update, pieces):
-                pass
-        seconds = perf_counter() - start
+        if pipelined:
+            store: Any = self._store
+            seconds = len(pieces) / store.pipelined_updates(pieces, threads)["per s"]
+        else:
+            start = perf_counter()
+            with ThreadPoolExecutor(threads) as pool:
+                list(pool.map(self._store.update, pieces))
+            seconds = perf_counter() - start
         return {"entries per s": keys / seconds, "seconds": seconds}
 
     def load_groups(self, *, keys: int) -> None:

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from benchmarks.harness.clusters import Cluster, cluster
 from benchmarks.reports.results import Caveat, Note, Row, Step
-from benchmarks.systems import diskcache, etcd, hashicorp
+from benchmarks.systems import diskcache, etcd, hashicorp, pysyncobj
 
 T = TypeVar("T")
 
@@ -26,6 +26,8 @@ class Settings:
     directory: Path
     quick: bool
     peers: tuple[str, ...]
+    all_cases: bool = True
+    """Whether to also measure cases that the page doesn't show."""
 
     def pick(self, full: T, quick: T) -> T:
         """Return `quick` in a quick run, otherwise `full`."""
@@ -41,6 +43,16 @@ class Settings:
     def cluster(self, system: str = "replidict", count: int = 3, **config: Any) -> AbstractContextManager[Cluster]:
         """Start a cluster; see `clusters.cluster`."""
         return cluster(self.directory, system, count, **config)
+
+
+def with_batching(systems: list[str]) -> list[str]:
+    """Add PySyncObj's second setting to the systems, if PySyncObj is among them."""
+    return [*systems, pysyncobj.BATCHED] if "PySyncObj" in systems else systems
+
+
+def clients_of(system: str) -> list[tuple[str, bool]]:
+    """Return the system's name in the results for each of its clients, and whether that client pipelines."""
+    return [(system, False), (etcd.PIPELINED, True)] if system == "etcd" else [(system, False)]
 
 
 def check_directory(parser: argparse.ArgumentParser, directory: Path) -> None:

@@ -22,6 +22,8 @@ TABLES: dict[str, dict[str, Any]] = tomllib.loads(Path(__file__).with_name("tabl
 
 MISSING = "n/a"
 COMBINE: dict[str, Any] = {"median": median, "max": max, "sum": sum}
+DIRECTIVES = {"benchmark", "figure", "in brackets", "unit", "rounds", "range", "divided by"}
+"""The keys of a selector that are not compared with a row's case."""
 
 
 def number(value: float) -> str:
@@ -30,13 +32,17 @@ def number(value: float) -> str:
     return f"{rounded:,.0f}" if abs(rounded) >= 10 or value == int(value) else f"{rounded:#.2g}"
 
 
-def cell(result: dict[str, Any], selector: dict[str, Any]) -> str:
-    """Format the figure that a selector picks; see `tables.toml`."""
-    case = {name: value for name, value in selector.items() if name != "benchmark"}
-    figure = case.pop("figure")
-    second = case.pop("in brackets", None)
-    unit = case.pop("unit", "")
-    combine = COMBINE[case.pop("rounds", "median")]
+def figures_of(result: dict[str, Any], selector: dict[str, Any]) -> dict[str, list[float]] | None:
+    """Return the figures of the row that a selector picks, or None if it was not measured. If the selector has
+    `"best of"`, the system with the best median is picked."""
+    figure = selector["figure"]
+    if "best of" in selector:
+        common = {name: value for name, value in selector.items() if name != "best of"}
+        candidates = [figures_of(result, common | {"system": system}) for system in selector["best of"]]
+        measured = [each for each in candidates if each]
+        best = max if figure.endswith(("per s", "/s")) else min
+        return best(measured, key=lambda figures: median(figures[figure])) if measured else None
+    case = {name: value for name, value in selector.items() if name not in DIRECTIVES}
     found = [
         row["figures"]
         for row in result["rows"]
@@ -44,10 +50,25 @@ def cell(result: dict[str, Any], selector: dict[str, Any]) -> str:
     ]
     if len(found) > 1:
         raise ValueError(f"{selector} matches {len(found)} rows")
-    if not found:
+    return found[0] if found else None
+
+
+def cell(result: dict[str, Any], selector: dict[str, Any]) -> str:
+    """Format the figure that a selector picks; see `tables.toml`."""
+    figures = figures_of(result, selector)
+    if figures is None:
         return MISSING
-    text = f"{number(combine(found[0][figure]))}{unit}"
-    return f"{text} ({number(combine(found[0][second]))})" if second else text
+    combine = COMBINE[selector.get("rounds", "median")]
+    rounds = figures[selector["figure"]]
+    if "divided by" in selector:
+        base = figures_of(result, selector | {"system": selector["divided by"]})
+        return number(combine(rounds) / combine(base[selector["figure"]])) if base else MISSING
+    text = number(combine(rounds)) + str(selector.get("unit", ""))
+    if second := selector.get("in brackets"):
+        text += f" ({number(combine(figures[second]))})"
+    if selector.get("range"):
+        text += f"<br><small>{number(min(rounds))} to {number(max(rounds))}</small>"
+    return text
 
 
 def source(results: Saved) -> str:

@@ -69,15 +69,21 @@ def one_pause(cluster: Cluster) -> bool:
     return bool(survivor.client.call("status")["term"] != term)
 
 
-def measure(settings: Settings) -> Measured:
+def brief_pauses(settings: Settings) -> Measured:
     pauses = settings.pick(5, 1)
     with settings.cluster() as cluster:
         elections = [one_pause(cluster) for _ in range(pauses)]
     yield Row(
         "replidict", {"the leader is": "paused briefly"}, {"pauses": float(pauses), "elections": float(sum(elections))}
     )
+    yield Note("paused briefly: by SIGSTOP, for half of an election timeout")
+
+
+def measure(settings: Settings) -> Measured:
+    if settings.all_cases:
+        yield from brief_pauses(settings)
     for fate, system in product(("killed", "frozen"), settings.with_peers("etcd", "PySyncObj", quick=("etcd",))):
-        kills = settings.pick(7 if system == "replidict" else 3, 1)
+        kills = settings.pick(2, 1)
         times: list[float] = []
         with settings.cluster(system) as cluster:
             for _ in range(kills):
@@ -90,7 +96,6 @@ def measure(settings: Settings) -> Measured:
         if times:
             figures = {"median s": statistics.median(times), "longest s": max(times), "shortest s": min(times)}
             yield Row(system, {"the leader is": fate}, figures | {"trials": float(len(times))})
-    yield Note("paused briefly: by SIGSTOP, for half of an election timeout")
     yield Note("frozen: by SIGSTOP, for good, so that its connections stay open like those of a lost machine")
     yield Note(
         "from the signal to the acknowledgement of a write that began after it, through a survivor, default timings"

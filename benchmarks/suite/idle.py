@@ -17,7 +17,7 @@ def measure(settings: Settings) -> Measured:
     if sys.platform != "linux":
         yield Note("needs /proc: Linux only")
         return
-    seconds = settings.pick(10.0, 1.0)
+    seconds = settings.pick(6.0, 1.0)
     with ExitStack() as stack:
         # Measure all clusters at the same time: they are idle, so they don't disturb each other.
         systems = settings.with_peers("etcd", "PySyncObj")

@@ -16,6 +16,7 @@ from benchmarks.support.processes import Child, Failed
 from benchmarks.systems import disk
 
 WRITE = "Write of 100 bytes, synced to disk"
+RECORD = "Write of a nested record of 2 kB"
 SCALE = "For scale"
 
 
@@ -41,6 +42,9 @@ def one_round(settings: Settings, single: Cluster, three: Cluster) -> Measured:
     with connected(address_of(three.at("leader"))) as program:
         yield writes("Three nodes, from a connected program", program, seconds)
     yield writes("Three nodes, 64 threads on the leader", three.at("leader"), seconds, threads=64)
+    records = timed(three.at("leader"), "writes", threads=1, seconds=seconds, kind="record")
+    yield Row("replidict", {RECORD: "Three nodes, on the leader"}, records)
+    three.at("leader").call("fill")  # replaces the records, which take longer to read
     reads = timed(three.at("leader"), "reads", threads=1, seconds=seconds / 2, kind="linearizable")
     yield Row("replidict", {SCALE: "Linearizable read on the leader"}, reads)
     syncs = disk.sync(settings.directory, seconds / 2)
@@ -50,7 +54,6 @@ def one_round(settings: Settings, single: Cluster, three: Cluster) -> Measured:
 def measure(settings: Settings) -> Measured:
     """All rounds share the same clusters, because starting new ones would take too long on a slow machine."""
     with settings.cluster(count=1) as single, settings.cluster() as three:
-        three.at("leader").call("fill")
         rounds = settings.pick(3, 1)
         for number in range(1, rounds + 1):
             yield Step(f"round {number} of {rounds}")

@@ -27,16 +27,17 @@ def measure(settings: Settings) -> Measured:
         with settings.cluster(system) as cluster:
             leader = cluster.at("leader")
             leader.call("writes", threads=1, seconds=settings.pick(0.2, 0.1))
-            write = latency(leader.call("writes", threads=1, seconds=settings.pick(1.0, 0.3)))
-            yield Row(system, {"what": "write on the leader, for scale", "waiters": 0}, write)
-            clients = [leader, *(member.client for member in cluster.followers())][:2]
-            rounds = settings.pick(100, 20)
-            holding = [client.submit("hand_overs", rounds=rounds, hold=0.01) for client in clients]
-            took = between(each.result(240) for each in holding)
-            found = summary(took, sum(took))
-            figures = {name: found[name] for name in ("p50 ms", "p99 ms", "max ms")}
-            figures["p50 / write"] = found["p50 ms"] / write["p50 ms"]
-            yield Row(system, {"what": HAND_OVER, "waiters": 1}, figures)
+            if settings.all_cases:
+                write = latency(leader.call("writes", threads=1, seconds=settings.pick(1.0, 0.3)))
+                yield Row(system, {"what": "write on the leader, for scale", "waiters": 0}, write)
+                clients = [leader, *(member.client for member in cluster.followers())][:2]
+                rounds = settings.pick(100, 20)
+                holding = [client.submit("hand_overs", rounds=rounds, hold=0.01) for client in clients]
+                took = between(each.result(240) for each in holding)
+                found = summary(took, sum(took))
+                figures = {name: found[name] for name in ("p50 ms", "p99 ms", "max ms")}
+                figures["p50 / write"] = found["p50 ms"] / write["p50 ms"]
+                yield Row(system, {"what": HAND_OVER, "waiters": 1}, figures)
             waiters = settings.pick(100, 10)
             figures = cluster.at("follower").call("queue", waiters=waiters)
             yield Row(system, {"what": "handover among waiters on a follower", "waiters": waiters}, figures)

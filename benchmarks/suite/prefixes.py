@@ -15,28 +15,33 @@ from benchmarks.support.processes import Child
 
 def beside_set(settings: Settings, leader: Child, what: str, job: str, threads: int, **arguments: int) -> Measured:
     """Time a job and `set` in turn, so that both meet the same noise."""
-    seconds = settings.pick(0.5, 0.1)
-    for _ in range(settings.pick(3, 1)):
-        plain = leader.call("writes", threads=threads, seconds=seconds)
-        found = leader.call(job, threads=threads, seconds=seconds, **arguments)
-        yield Row("replidict", {"what": what, "threads": threads}, latency(found) | {
-            "p50 / set": found["p50 ms"] / plain["p50 ms"], "rate / set": found["per s"] / plain["per s"]
-        })  # fmt: skip
-        yield from complaints(what, found)
+    seconds = settings.pick(1.0, 0.1)
+    plain = leader.call("writes", threads=threads, seconds=seconds)
+    found = leader.call(job, threads=threads, seconds=seconds, **arguments)
+    ratios = {"p50 / set": found["p50 ms"] / plain["p50 ms"], "rate / set": found["per s"] / plain["per s"]}
+    yield Row("replidict", {"what": what, "threads": threads}, latency(found) | ratios)
+    yield from complaints(what, found)
 
 
 def measure(settings: Settings) -> Measured:
+    ready = settings.pick(20_000, 3_000)
+    with settings.cluster() as cluster:
+        yield from beside_set(settings, cluster.at("leader"), "a worker runs a job", "worker", 64, ready=ready)
+    if settings.all_cases:
+        yield from other_cases(settings, ready)
+    yield Note("/ set: beside `set` from as many threads, measured in turn")
+
+
+def other_cases(settings: Settings, ready: int) -> Measured:
     with settings.cluster() as cluster:
         leader = cluster.at("leader")
         for threads in (1, 64):
-            ready = settings.pick(20_000, 3_000)
             yield from beside_set(settings, leader, "take and finish a job", "jobs", threads, ready=ready)
-            yield from beside_set(settings, leader, "a worker runs a job", "worker", threads, ready=ready)
+        yield from beside_set(settings, leader, "a worker runs a job", "worker", 1, ready=ready)
     with settings.cluster() as cluster:
         yield from beside_set(settings, cluster.at("leader"), "append to a stream", "appends", 64)
     yield from waiting(settings)
     yield from clearing(settings)
-    yield Note("/ set: beside `set` from as many threads, measured in turn")
 
 
 def waiting(settings: Settings) -> Measured:

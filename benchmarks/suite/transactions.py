@@ -1,7 +1,7 @@
 """Transactions of two keys with few and with many conflicts, and increments of one number.
 
 Each transaction reads two numbers and moves 1 between them. After a conflict, it runs again. The etcd client reads in
-one transaction, and writes in a second one that compares revisions.
+one transaction, and writes in a second one that compares revisions, and returns the new values after a conflict.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ ALL = "all keys"
 OWN = "its own keys"
 CASES = ((1, ((1000, ALL),)), (64, ((8, ALL), (1000, ALL), (1000, OWN), (100_000, ALL))))
 """For each number of threads: how many keys there are, and which of them a thread uses."""
+SHOWN_CASES = ((64, ((8, ALL), (1000, ALL))),)
 
 
 def measure(settings: Settings) -> Measured:
@@ -22,7 +23,7 @@ def measure(settings: Settings) -> Measured:
         with settings.cluster(system) as cluster:
             client = cluster.at("leader")
             client.call("writes", threads=1, seconds=seconds / 4)
-            for threads, draws in CASES:
+            for threads, draws in CASES if settings.all_cases else SHOWN_CASES:
                 for keys, used in draws:
                     client.call("clear_numbers", keys=keys)
                     apart = used is OWN
@@ -31,7 +32,7 @@ def measure(settings: Settings) -> Measured:
                     what: dict[str, str | int] = {"what": "transaction of two keys", "threads": threads, "keys": keys}
                     yield Row(system, {**what, "a thread uses": used}, figures)
                     yield from complaints(f"{system}, transactions, {threads} threads on {keys} keys", found)
-            if system == "replidict":
+            if system == "replidict" and settings.all_cases:
                 found = client.call("increments", threads=64, seconds=seconds)
                 yield Row(system, {"what": "increment", "threads": 64, "keys": 1}, latency(found))
                 yield from complaints("replidict, increments", found)

@@ -22,6 +22,11 @@ def measure(settings: Settings) -> Measured:
             leader.call("stamp", seconds=settings.pick(1.5, 0.3))
             case: dict[str, str | int] = {"what": "set on the leader to event on a follower", "watchers": 1}
             yield Row(system, case, latency(told.result(60)))
+    if settings.all_cases:
+        yield from costs(settings)
+
+
+def costs(settings: Settings) -> Measured:
     with settings.cluster() as cluster:
         leader = cluster.at("leader")
         leader.call("writes", threads=1, seconds=settings.pick(0.3, 0.1))

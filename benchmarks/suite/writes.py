@@ -3,61 +3,87 @@ three."""
 
 from __future__ import annotations
 
+import secrets
 from typing import Any
 
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.clusters import Cluster
-from benchmarks.harness.settings import Measured, Settings, complaints, latency
+from benchmarks.harness.settings import Measured, Settings, clients_of, complaints, latency, with_batching
 from benchmarks.reports.results import ANY, Note, Row
-from benchmarks.systems import disk
+from benchmarks.systems import disk, etcd, pysyncobj
 from benchmarks.systems.bare_replication import replicated
 
-NOTHING: dict[str, Any] = {}
 BARE = "bare replication"
 
 
-def by_threads(settings: Settings, cluster: Cluster, name: str, nodes: int) -> Measured:
-    """Measure writes with each number of threads, on the leader and on a follower. Followers of hashicorp/raft take no
-    writes."""
-    seconds = settings.pick(1.0, 0.2)
-    for place in ("leader", "follower") if nodes > 1 and name != "hashicorp/raft" else ("leader",):
-        client = cluster.at(place)
-        client.call("writes", threads=1, seconds=seconds / 4)  # warm up
-        for threads in settings.pick((1, 16, 64), (1, 16)):
-            before = cluster.cpu_seconds()
-            found = client.call("writes", threads=threads, seconds=seconds)
-            figures = latency(found)
-            if found["count"]:
-                figures["CPU us"] = (cluster.cpu_seconds() - before) / found["count"] * 1e6
-            yield Row(name, {"nodes": nodes, "at": place if nodes > 1 else "single node", "threads": threads}, figures)
-            yield from complaints(f"{name}, {threads} threads", found)
+def one_case(
+    settings: Settings, cluster: Cluster, name: str, place: str, threads: int, write: str = "plain", **arguments: Any
+) -> Measured:
+    """Measure one row. `write` says what is special about it, and `arguments` go to the job."""
+    client = cluster.at(place)
+    before = cluster.cpu_seconds()
+    found = client.call("writes", threads=threads, seconds=settings.pick(1.0, 0.2), **arguments)
+    figures = latency(found)
+    if found["count"]:
+        figures["CPU us"] = (cluster.cpu_seconds() - before) / found["count"] * 1e6
+    nodes = len(cluster.members)
+    at = place if nodes > 1 else "single node"
+    yield Row(name, {"write": write, "nodes": nodes, "at": at, "threads": threads}, figures)
+    yield from complaints(f"{name}, {threads} threads", found)
+
+
+def single_node(settings: Settings, system: str, name: str, **config: Any) -> Measured:
+    with settings.cluster(system, 1, **config) as cluster:
+        for threads in settings.pick((1, 64), (1, 16)):
+            yield from one_case(settings, cluster, name, "leader", threads)
+
+
+def three_nodes(settings: Settings, system: str) -> Measured:
+    """Measure a system with each of its clients. hashicorp/raft takes only bytes, and only on its leader."""
+    places = ("leader",) if system == "hashicorp/raft" else ("leader", "follower")
+    with settings.cluster(system) as cluster:
+        for place in places:
+            cluster.at(place).call("writes", threads=1, seconds=0.1)  # warm up
+            for threads in settings.pick((1, 16, 64), (1, 16)):
+                for name, pipelined in clients_of(system):
+                    yield from one_case(settings, cluster, name, place, threads, pipelined=pipelined)
+        if system == "replidict":
+            yield from one_case(settings, cluster, system, "leader", 64, "submit", pipelined=True)
+        if system != "hashicorp/raft":
+            for name, pipelined in clients_of(system):
+                yield from one_case(settings, cluster, name, "leader", 1, "record", kind="record", pipelined=pipelined)
+
+
+def lower_bounds(settings: Settings) -> Measured:
+    commit = latency(disk.sqlite_commit(settings.directory, settings.pick(1.0, 0.2)))
+    del commit["per s"]  # it commits one row at a time, so its rate can't be compared with that of batches
+    yield Row("SQLite commit", {"write": "plain", "nodes": ANY, "at": ANY, "threads": 1}, commit)
+    least = replicated(settings.directory, settings.pick(1.0, 0.2))
+    yield Row(BARE, {"write": "plain", "nodes": 3, "at": "leader", "threads": 1}, least)
+    yield Note(f"{BARE}: only the messages and the SQLite commits of a write on three nodes, in plain Python")
 
 
 def measure(settings: Settings) -> Measured:
-    commit = latency(disk.sqlite_commit(settings.directory, settings.pick(1.0, 0.2)))
-    del commit["per s"]  # it commits one row at a time, so its rate can't be compared with that of batches
-    yield Row("SQLite commit", {"nodes": ANY, "at": ANY, "threads": 1}, commit)
-    least = replicated(settings.directory, settings.pick(1.0, 0.2))
-    yield Row(BARE, {"nodes": 3, "at": "leader", "threads": 1}, least)
-    with settings.cluster(count=1) as cluster:
-        yield from by_threads(settings, cluster, "replidict", 1)
+    if settings.all_cases:
+        yield from lower_bounds(settings)
+    yield from single_node(settings, "replidict", "replidict")
     if "diskcache" in settings.peers:
-        for name, config in (("diskcache, not synced", NOTHING), ("diskcache, synced", {"full": True})):
-            with settings.cluster("diskcache", 1, **config) as cluster:
-                yield from by_threads(settings, cluster, name, 1)
-    for system in settings.with_peers(
-        "etcd", "hashicorp/raft", "PySyncObj", quick=("etcd", "hashicorp/raft", "PySyncObj")
-    ):
-        with settings.cluster(system) as cluster:
-            yield from by_threads(settings, cluster, system, 3)
-    yield Note(f"{BARE}: only the messages and the SQLite commits of a write on three nodes, in plain Python")
+        yield from single_node(settings, "diskcache", "diskcache, not synced")
+        yield from single_node(settings, "diskcache", "diskcache, synced", full=True)
+    with settings.cluster(secret=secrets.token_hex(32)) as cluster:
+        for threads in settings.pick((1, 64), (1,)):
+            yield from one_case(settings, cluster, "replidict", "leader", threads, "secret")
+    peers = ("etcd", "hashicorp/raft", "PySyncObj")
+    for system in with_batching(settings.with_peers(*peers, quick=peers)):
+        yield from three_nodes(settings, system)
+    yield Note("pipelined, submit: one thread keeps as many writes in flight as `threads` says")
     yield Note("CPU us: user and system time of all nodes for each write, also of the callers where these are in them")
 
 
 BENCHMARK = Benchmark(
     "writes",
-    "Writes of 100 bytes, by threads",
+    "Writes of 100 bytes and of a record, by threads",
     measure,
     compare=("p50 ms", "per s", "CPU us"),
-    against=("etcd", "hashicorp/raft", "PySyncObj", "diskcache, synced", "SQLite commit", BARE),
+    against=("etcd", etcd.PIPELINED, "hashicorp/raft", *pysyncobj.SETTINGS, "diskcache, synced", "SQLite commit", BARE),
 )

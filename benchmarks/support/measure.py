@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 import threading
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import cycle
 from time import perf_counter, sleep
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 Operation = Callable[[str], object]
 
@@ -72,6 +74,15 @@ def run_threads(operation: Operation, keys: Sequence[Sequence[str]], seconds: fl
         thread.join()
     found = summary([each for record in records for each in record], max(ends) - start)
     return {**found, "errors": len(errors), "error": errors[0] if errors else None}
+
+
+def cycle_for(items: Sequence[T], seconds: float) -> Iterator[T]:
+    """Yield the items over and over for `seconds`, but at least one."""
+    deadline = perf_counter() + seconds
+    for item in cycle(items):
+        yield item
+        if perf_counter() >= deadline:
+            return
 
 
 def run_each(operation: Operation, keys: Sequence[str]) -> dict[str, Any]:

@@ -4,17 +4,29 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from importlib import import_module
 from importlib.util import find_spec
 from queue import SimpleQueue
 from typing import Any
 
+import msgspec
+
+from benchmarks.support.measure import cycle_for
+from benchmarks.support.processes import Failed
 from benchmarks.systems import etcd_wire as wire
+from benchmarks.systems.etcd_pipeline import run_calls
 from benchmarks.systems.store import Value
 
 TIMEOUT = 10.0
 RETRY_TIMEOUT = 0.1  # a write that was passed to a dead leader is never answered, so try again soon
+
+PIPELINED = "etcd, pipelined"
+"""The name of etcd in results that were measured with the client of `etcd_pipeline.py`."""
+
+PUT = "/etcdserverpb.KV/Put"
+RANGE = "/etcdserverpb.KV/Range"
+TXN = "/etcdserverpb.KV/Txn"
 
 
 def binary() -> str | None:
@@ -58,18 +70,19 @@ class Etcd:
 
     def __init__(self, config: dict[str, Any]) -> None:
         grpc = import_module("grpc")
+        self._endpoint = config["endpoint"]
         self._unreachable: Any = grpc.RpcError
         # By default, gRPC waits 1 s to 2 minutes before it reconnects. A restarted member should be found sooner.
         options = [("grpc.initial_reconnect_backoff_ms", 50), ("grpc.max_reconnect_backoff_ms", 200)]
         options.append(("grpc.enable_http_proxy", 0))  # or it would use `http_proxy`, even for this machine
         self._channel = grpc.insecure_channel(
-            config["endpoint"],
+            self._endpoint,
             [*options, ("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)],
         )
         # Without serializers, these methods take and return bytes.
-        self._put = self._channel.unary_unary("/etcdserverpb.KV/Put")
-        self._range = self._channel.unary_unary("/etcdserverpb.KV/Range")
-        self._txn = self._channel.unary_unary("/etcdserverpb.KV/Txn")
+        self._put = self._channel.unary_unary(PUT)
+        self._range = self._channel.unary_unary(RANGE)
+        self._txn = self._channel.unary_unary(TXN)
         self._watch = self._channel.stream_stream("/etcdserverpb.Watch/Watch")
         self._lease_grant = self._channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")
         self._lock = self._channel.unary_unary("/v3lockpb.Lock/Lock")
@@ -86,15 +99,43 @@ class Etcd:
     def try_set(self, key: str, value: Value) -> None:
         self._put(wire.put_request(key.encode(), _bytes(value)), timeout=RETRY_TIMEOUT)
 
-    def get(self, key: str) -> object:
+    def get(self, key: str) -> bytes | None:
         return wire.value_of(self._range(wire.range_request(key.encode(), serializable=True), timeout=TIMEOUT))
+
+    def get_record(self, key: str) -> object:
+        """Read a record, which etcd can only store as bytes."""
+        encoded = self.get(key)
+        assert encoded is not None, "the record was written"
+        return msgspec.msgpack.decode(encoded)
 
     def strong_get(self, key: str) -> object:
         return wire.value_of(self._range(wire.range_request(key.encode(), serializable=False), timeout=TIMEOUT))
 
     def update(self, pairs: dict[str, Value]) -> None:
-        puts = [wire.put_request(key.encode(), _bytes(value)) for key, value in pairs.items()]
-        self._txn(wire.txn_request(puts), timeout=TIMEOUT)
+        self._txn(_update_request(pairs), timeout=TIMEOUT)
+
+    def pipelined_writes(self, keys: list[str], value: Value, in_flight: int, seconds: float) -> dict[str, Any]:
+        requests = [wire.put_request(key.encode(), _bytes(value)) for key in keys]
+        return self._checked_writes(PUT, cycle_for(requests, seconds), in_flight)
+
+    def pipelined_updates(self, pieces: list[dict[str, Value]], in_flight: int) -> dict[str, Any]:
+        return self._checked_writes(TXN, [_update_request(pairs) for pairs in pieces], in_flight)
+
+    def pipelined_reads(self, keys: list[str], in_flight: int, seconds: float, *, local: bool) -> dict[str, Any]:
+        requests = [wire.range_request(key.encode(), serializable=local) for key in keys]
+        return run_calls(self._endpoint, RANGE, cycle_for(requests, seconds), in_flight, TIMEOUT)
+
+    def _checked_writes(self, method: str, requests: Iterable[bytes], in_flight: int) -> dict[str, Any]:
+        """Time pipelined writes. That client decodes no answer, so check its count against etcd's revision."""
+        before = self._revision()
+        found = run_calls(self._endpoint, method, requests, in_flight, TIMEOUT)
+        written = self._revision() - before
+        if written != found["count"]:
+            raise Failed(f"the client counted {found['count']:.0f} writes, but etcd's revision rose by {written}")
+        return found
+
+    def _revision(self) -> int:
+        return wire.revision_of(self._range(wire.range_request(b"any", serializable=False), timeout=TIMEOUT))
 
     def follow(self, key: str) -> Iterator[bytes]:
         """Yield the values that are put under a key from now on. The first one is empty and says that the watch has
@@ -112,18 +153,20 @@ class Etcd:
             requests.put(None)
 
     def move(self, source: str, target: str) -> int:
-        """Move 1 from one number to another: read both, write if neither has changed, else start again. Returns the
-        number of attempts."""
+        """Move 1 from one number to another: read both, and write if neither has changed. A conflict returns the new
+        values for the next attempt. Returns the number of attempts."""
         names = [source.encode(), target.encode()]
-        reads = wire.read_request([wire.range_request(name, serializable=True) for name in names])
+        reads = [wire.range_request(name, serializable=True) for name in names]
+        response = self._txn(wire.read_request(reads), timeout=TIMEOUT)
         attempts = 0
         while True:
             attempts += 1
-            found = wire.read_values(self._txn(reads, timeout=TIMEOUT))
+            found = wire.read_values(response)
             changed = zip(names, found, (-1, 1), strict=True)
             puts = [wire.put_request(name, b"%d" % (int(value or 0) + by)) for name, (value, _), by in changed]
             unchanged = zip(names, (revision for _, revision in found), strict=True)
-            if wire.succeeded(self._txn(wire.txn_request(puts, unchanged), timeout=TIMEOUT)):
+            response = self._txn(wire.txn_request(puts, unchanged, otherwise=reads), timeout=TIMEOUT)
+            if wire.succeeded(response):
                 return attempts
 
     def lock(self, name: str) -> EtcdLock:
@@ -158,5 +201,11 @@ class EtcdLock:
         self._unlock(wire.unlock_request(self._key), timeout=TIMEOUT)
 
 
+def _update_request(pairs: dict[str, Value]) -> bytes:
+    return wire.txn_request([wire.put_request(key.encode(), _bytes(value)) for key, value in pairs.items()])
+
+
 def _bytes(value: Value) -> bytes:
+    if isinstance(value, dict):
+        return msgspec.msgpack.encode(value)
     return value.encode() if isinstance(value, str) else value

@@ -68,10 +68,16 @@ def number_field(number: int, value: int) -> bytes:
     return varint(number << 3 | VARINT) + varint(value)
 
 
-def txn_request(puts: list[bytes], unchanged: Iterable[tuple[bytes, int]] = ()) -> bytes:
-    """TxnRequest that puts values if all these keys still have these mod revisions (0: absent)."""
+def txn_request(
+    puts: list[bytes], unchanged: Iterable[tuple[bytes, int]] = (), otherwise: Iterable[bytes] = ()
+) -> bytes:
+    """TxnRequest that puts values if all these keys still have these mod revisions (0: absent). If they don't, it
+    runs the RangeRequests in `otherwise`."""
     compares = [number_field(2, 2) + bytes_field(3, key) + number_field(6, revision) for key, revision in unchanged]
-    return b"".join([bytes_field(1, each) for each in compares] + [bytes_field(2, bytes_field(2, put)) for put in puts])
+    conditions = [bytes_field(1, each) for each in compares]
+    success = [bytes_field(2, bytes_field(2, put)) for put in puts]
+    failure = [bytes_field(3, bytes_field(1, each)) for each in otherwise]
+    return b"".join(conditions + success + failure)
 
 
 def read_request(ranges: list[bytes]) -> bytes:
@@ -89,13 +95,19 @@ def number_of(data: bytes, wanted: int) -> int:
     return next((value for number, value in fields(data) if number == wanted and isinstance(value, int)), 0)
 
 
+def revision_of(response: bytes) -> int:
+    """Return the revision of the store, which is in the header of every response."""
+    (header,) = parts(response, 1)
+    return number_of(header, 3)
+
+
 def succeeded(txn_response: bytes) -> bool:
     """Whether the conditions of a TxnRequest held."""
     return bool(number_of(txn_response, 2))
 
 
 def read_values(txn_response: bytes) -> list[tuple[bytes | None, int]]:
-    """Return the value and the mod revision of each key that a `read_request` read, or None and 0 if it is absent."""
+    """Return the value and the mod revision of each key that a transaction read, or None and 0 if it is absent."""
     found: list[tuple[bytes | None, int]] = []
     for response in parts(txn_response, 3):
         (range_response,) = parts(response, 1)

@@ -1,8 +1,8 @@
 """PySyncObj's own `ReplDict` as a system under test, with its fastest settings.
 
 The comparison is unequal: it syncs nothing to disk, and loses acknowledged writes (docs/internals/raft.md).
-It has no linearizable read. By default, a write takes 100 ms; `appendEntriesUseBatch=False` and a callback that only
-releases a lock make it fast.
+It has no linearizable read. By default, a write takes 100 ms. No setting is the fastest in every case, so the
+benchmarks run two, and the page shows the better one.
 """
 
 from __future__ import annotations
@@ -15,6 +15,15 @@ from benchmarks.systems.store import Value
 
 TIMEOUT = 10.0
 RETRY_TIMEOUT = 0.1  # a write that was passed to a dead leader is never answered, so try again soon
+
+BATCHED = "PySyncObj, batched"
+
+SETTINGS: dict[str, dict[str, Any]] = {
+    # Sends each write at once, which suits a lone writer.
+    "PySyncObj": {"appendEntriesUseBatch": False},
+    # Sends a batch every millisecond, which suits many writers.
+    BATCHED: {"appendEntriesUseBatch": True, "appendEntriesPeriod": 0.001, "autoTickPeriod": 0.001},
+}
 
 
 class PySyncObj:
@@ -36,8 +45,8 @@ class PySyncObj:
             conf=SyncObjConf(
                 journalFile=config["path"] + ".journal",
                 fullDumpFile=config["path"] + ".dump",
-                appendEntriesUseBatch=False,
                 connectionRetryTime=0.3,
+                **config["settings"],
             ),
         )
         self.get = self._dict.get

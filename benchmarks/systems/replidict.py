@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
+from concurrent.futures import Future
 from dataclasses import asdict
 from time import perf_counter
 from typing import Any
 
+from benchmarks.support.measure import cycle_for, summary
 from benchmarks.systems.store import Value
 from replidict import Lock, Options, ReplicatedDict, Transaction
 
@@ -41,6 +44,25 @@ class Replidict:
     def strong_get(self, key: str) -> object:
         return self.dict.get(key, linearizable=True)
 
+    def pipelined_writes(self, keys: list[str], value: Value, in_flight: int, seconds: float) -> dict[str, Any]:
+        """Keep writes in flight with `submit`, and return their figures. Raises if a write fails."""
+        pending: deque[tuple[float, Future[Any]]] = deque()
+        latencies = []
+
+        def wait_for_oldest() -> None:
+            submitted, future = pending.popleft()
+            future.result()
+            latencies.append(perf_counter() - submitted)
+
+        start = perf_counter()
+        for key in cycle_for(keys, seconds):
+            pending.append((perf_counter(), self.dict.submit(key, value)))
+            if len(pending) == in_flight:
+                wait_for_oldest()
+        while pending:
+            wait_for_oldest()
+        return summary(latencies, perf_counter() - start) | {"errors": 0}
+
     def follow(self, key: str) -> Iterator[bytes]:
         """Yield the values that are set under a key from now on. The first one is empty and says that the watch has
         started."""
@@ -53,7 +75,7 @@ class Replidict:
         """Move 1 from one number to another in a transaction. Returns how often its body ran."""
         runs = 0
 
-        def body(t: Transaction[str, Value]) -> None:
+        def body(t: Transaction[str, Any]) -> None:
             nonlocal runs
             runs += 1
             t[source] = b"%d" % (int(t[source]) - 1)

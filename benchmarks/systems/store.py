@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
-Value = bytes | str
+Value = bytes | str | dict[str, Any]
 
 
 class Store(Protocol):

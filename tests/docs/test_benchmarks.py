@@ -6,12 +6,13 @@ import json
 import logging
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
 import sys
 from contextlib import ExitStack
-from itertools import pairwise
+from itertools import pairwise, product
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -20,10 +21,10 @@ import pytest
 
 import replidict
 from benchmarks import overload
-from benchmarks.__main__ import arguments, chosen_by, default_directory, main
+from benchmarks.__main__ import arguments, chosen_by, default_directory, main, rounds_of
 from benchmarks.harness.clusters import cluster
 from benchmarks.harness.settings import complaints
-from benchmarks.reports import machine, page
+from benchmarks.reports import machine, page, picture
 from benchmarks.reports.results import ANY, Caveat, Note, Result, Row, load, medians
 from benchmarks.reports.terminal import plain
 from benchmarks.suite import BENCHMARKS
@@ -75,6 +76,7 @@ def test_without_names_it_prints_the_latency_of_writes(tmp_path: Path) -> None:
         "Three nodes, on a follower",
         "Three nodes, from a connected program",
         "Three nodes, 64 threads on the leader",
+        "Three nodes, on the leader",
         "Linearizable read on the leader",
         "One sync of this disk",
     ]
@@ -180,6 +182,11 @@ def test_the_long_suite_runs_only_when_asked() -> None:
     assert names() == names("latency") == ["latency"]
     assert names("--all") == names("--publish") == [each.name for each in BENCHMARKS if each.published]
     assert names("transactions") == names("--publish", "transactions") == ["transactions"]
+
+
+def test_headline_figures_have_seven_rounds() -> None:
+    rounds = {each.name: rounds_of(each, arguments(["--publish"])) for each in BENCHMARKS}
+    assert (rounds["writes"], rounds["idle"], rounds["restart"]) == (7, 7, 3)
 
 
 def test_the_names_of_earlier_releases_still_work() -> None:
@@ -290,20 +297,23 @@ def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> N
 
     writes = found["writes"]["rows"]
     cases = {(row["system"], *row["case"].values()) for row in writes}
-    places = [(1, "single node"), (3, "leader"), (3, "follower")]
+    systems = ["replidict", "PySyncObj", "PySyncObj, batched"]
     assert cases == {
-        ("SQLite commit", ANY, ANY, 1),
-        ("bare replication", 3, "leader", 1),
-        *(("replidict", *place, threads) for place in places for threads in (1, 16)),
-        *(("PySyncObj", *place, threads) for place in places[1:] for threads in (1, 16)),
+        ("SQLite commit", "plain", ANY, ANY, 1),
+        ("bare replication", "plain", 3, "leader", 1),
+        ("replidict", "secret", 3, "leader", 1),
+        ("replidict", "submit", 3, "leader", 64),
+        *(("replidict", "plain", 1, "single node", threads) for threads in (1, 16)),
+        *((system, "record", 3, "leader", 1) for system in systems),
+        *product(systems, ["plain"], [3], ["leader", "follower"], [1, 16]),
     }
-    compared = set(re.findall(r"  ([A-Za-z ]+?)  +[\d.,]+x", done.stdout))
-    assert {each.strip() for each in compared} == {"SQLite commit", "bare replication", "PySyncObj"}
+    compared = set(re.findall(r"  ([A-Za-z, ]+?)  +[\d.,]+x", done.stdout))
+    assert {each.strip() for each in compared} == {"SQLite commit", "bare replication", *systems[1:]}
     assert "writes (1 of 2): starting" in done.stderr and "reads (2 of 2): replidict, local, leader" in done.stderr
     kinds = {(row["case"]["read"], row["case"]["at"]) for row in found["reads"]["rows"]}
-    assert kinds == {(kind, place) for kind in ("first", "local", "linearizable") for place in ("leader", "follower")}
+    assert kinds == {("record", "leader"), *product(["first", "local", "linearizable"], ["leader", "follower"])}
     text = (tmp_path / "out.md").read_text()
-    assert re.search(r"\| 16 threads on a follower \| [\d,.]+/s \| n/a \| n/a \| [\d,.]+/s \|", text)
+    assert re.search(r"\| 16 threads on a follower \| [\d,.]+/s<br>[^|]+(\| n/a ){3}\| [\d,.]+/s", text)
     assert page.cell(found["reads"], page.TABLES["headlines"]["rows"]["Plain read, first 100,000"]).endswith(" µs")
     assert "`python -m benchmarks writes --quick`, one round" in text and "Not measured yet" in text
     assert "writes: " in done.stdout
@@ -347,6 +357,23 @@ def test_etcd_keeps_what_the_client_writes(tmp_path: Path) -> None:
         assert len(turns) == 6 and all(then[0] > turn[1] for turn, then in pairwise(turns))
         assert members.at("follower").call("queue", waiters=3)["handover ms"] > 0
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.skipif(etcd.missing() is not None, reason="etcd or grpcio is not installed")
+def test_the_pipelining_client_counts_only_what_etcd_has_done(tmp_path: Path) -> None:
+    """Requests arrive whole, even if they exceed a frame, and together the window of the connection. A refused call
+    raises, and so does a count of writes that differs from etcd's."""
+    with cluster(tmp_path, "etcd", 1) as members:
+        endpoint = overload.endpoint_of(members.leader())
+        client = etcd.Etcd({"endpoint": endpoint})
+        value = os.urandom(40_000)
+        assert client.pipelined_updates([{"key": value}] * 20, in_flight=8)["count"] == 20
+        assert client.get("key") == value
+        assert client.pipelined_reads(["key"], 4, 0.05, local=False)["count"] > 0
+        with pytest.raises(Failed, match="etcd refused a call"):
+            client.pipelined_writes([""], value, 1, 0.05)
+        with pytest.raises(Failed, match="counted 2 writes, but etcd's revision rose by 1"):
+            client.pipelined_updates([{"key": value}, {}], in_flight=1)
 
 
 @pytest.mark.skipif(etcd.missing() is not None, reason="etcd or grpcio is not installed")
@@ -421,6 +448,7 @@ def test_etcd_messages() -> None:
     # Transactions.
     compare = b"\x10\x02\x1a\x01k\x30\x07"  # target: mod revision; key; 7
     assert etcd_wire.txn_request([b"p"], [(b"k", 7)]) == b"\x0a\x07" + compare + b"\x12\x03\x12\x01p"
+    assert etcd_wire.txn_request([], otherwise=[b"r"]) == b"\x1a\x03\x0a\x01r"
     assert etcd_wire.read_request([b"r"]) == b"\x12\x03\x0a\x01r"
     pair = etcd_wire.bytes_field(1, b"k") + b"\x18\x07" + etcd_wire.bytes_field(5, b"v")
     responses = [etcd_wire.bytes_field(1, etcd_wire.bytes_field(2, pair)), etcd_wire.bytes_field(1, b"")]
@@ -540,10 +568,28 @@ def test_a_cell_combines_the_rounds() -> None:
 
     assert cell(system="replidict", unit=" ms", **{"in brackets": "p99"}) == "0.82 ms (15,000)"
     assert cell(system="replidict", rounds="max") == "9"
+    assert cell(system="replidict", range=True) == "0.82<br><small>0.50 to 9</small>"
+    assert cell(system="etcd", **{"divided by": "replidict"}) == "1.2"
     assert cell(system="etcd") == "1.0"
     assert cell(system="etcd", threads=64) == "n/a"
     with pytest.raises(ValueError, match="matches 2 rows"):
         cell(threads=1)
+
+
+@pytest.mark.parametrize(("figure", "best"), [("p50 ms", "2"), ("per s", "3"), ("payload MiB/s", "3")])
+def test_a_peer_is_shown_with_its_better_setting(figure: str, best: str) -> None:
+    """The better setting has the lower median latency, or the higher median rate."""
+    rounds = {"one": [2, 2, 9], "other": [1, 3, 3]}
+    rows = [{"system": system, "case": {}, "figures": {figure: each}} for system, each in rounds.items()]
+    assert page.cell({"rows": rows}, {"figure": figure, "best of": ["one", "other", "absent"]}) == best
+
+
+@pytest.mark.skipif(picture.missing() is not None, reason="matplotlib is not installed")
+def test_the_same_figures_give_the_same_picture(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "benchmarks", "--render", "--json", shutil.copy(page.RESULTS, tmp_path)]
+    for name in ("first.svg", "second.svg"):
+        subprocess.run([*command, "--picture", tmp_path / name], cwd=ROOT, timeout=120, check=True)
+    assert (tmp_path / "first.svg").read_bytes() == (tmp_path / "second.svg").read_bytes()
 
 
 def test_failures_are_in_the_report() -> None:

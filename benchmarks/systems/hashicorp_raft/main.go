@@ -23,6 +23,9 @@ import (
 
 const timeout = 10 * time.Second
 
+// cachedEntries is the size of the log cache, which saves the leader from reading back the entries that it sends.
+const cachedEntries = 512
+
 // Config is what the node is started with.
 type Config struct {
 	Path    string   `json:"path"`
@@ -84,11 +87,15 @@ func open(config Config, state *store) (*raft.Raft, error) {
 	if err != nil {
 		return nil, err
 	}
+	cached, err := raft.NewLogCache(cachedEntries, disk)
+	if err != nil {
+		return nil, err
+	}
 	transport, err := raft.NewTCPTransport(config.Address, nil, 4, timeout, ioutil.Discard)
 	if err != nil {
 		return nil, err
 	}
-	node, err := raft.NewRaft(settings, state, disk, disk, raft.NewDiscardSnapshotStore(), transport)
+	node, err := raft.NewRaft(settings, state, cached, disk, raft.NewDiscardSnapshotStore(), transport)
 	if err != nil {
 		return nil, err
 	}
