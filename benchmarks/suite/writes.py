@@ -71,6 +71,7 @@ def measure(settings: Settings) -> Measured:
         yield from single_node(settings, "diskcache", "diskcache, not synced")
         yield from single_node(settings, "diskcache", "diskcache, synced", full=True)
     with settings.cluster(secret=secrets.token_hex(32)) as cluster:
+        cluster.at("leader").call("writes", threads=1, seconds=0.1)  # warm up
         for threads in settings.pick((1, 64), (1,)):
             yield from one_case(settings, cluster, "replidict", "leader", threads, "secret")
     peers = ("etcd", "hashicorp/raft", "PySyncObj")
