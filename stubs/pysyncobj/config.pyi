@@ -11,4 +11,7 @@ class SyncObjConf:
         fullDumpFile: str | None = ...,
         appendEntriesUseBatch: bool = ...,
         connectionRetryTime: float = ...,
+        sendBufferSize: int = ...,
+        recvBufferSize: int = ...,
+        appendEntriesBatchSizeBytes: int = ...,
     ) -> None: ...
