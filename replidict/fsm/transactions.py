@@ -25,10 +25,7 @@ from operator import attrgetter
 from typing import Literal, NamedTuple
 
 from replidict.fsm import commands as cmd
-from replidict.fsm.arithmetic import (
-    add,
-    stored_number,
-)
+from replidict.fsm.arithmetic import add, stored_number
 from replidict.fsm.key_map import KeyMap
 from replidict.fsm.key_range import KeyRange
 from replidict.fsm.outcomes import Item

@@ -25,9 +25,7 @@ from starlette.responses import Response
 
 from replidict.aio.async_dict import catch_up
 from replidict.aio.watch import Watch, limit_to
-from replidict.api.internals import (
-    options_of,
-)
+from replidict.api.internals import options_of
 from replidict.api.watch import Change
 from replidict.errors import AccessDenied, DecodingError, EncodingError, HistoryLost, ReplidictError
 from replidict.fsm.values.printing import Json, to_json

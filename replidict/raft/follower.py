@@ -16,12 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-from replidict.messages.peer_messages import (
-    AppendEntries,
-    AppendReply,
-    CommitTo,
-    DigestAt,
-)
+from replidict.messages.peer_messages import AppendEntries, AppendReply, CommitTo, DigestAt
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.divergence import check_conflict
 from replidict.raft.elections import Elections

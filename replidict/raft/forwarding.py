@@ -15,10 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from replidict.fsm import commands as cmd
-from replidict.messages.peer_messages import (
-    Propose,
-    ProposeRefused,
-)
+from replidict.messages.peer_messages import Propose, ProposeRefused
 from replidict.raft.elections import Elections
 from replidict.raft.outbox import Outbox
 from replidict.raft.peer import Peer

@@ -11,9 +11,7 @@ Rules:
 
 from __future__ import annotations
 
-from replidict.messages.peer_messages import (
-    TimeoutNow,
-)
+from replidict.messages.peer_messages import TimeoutNow
 from replidict.raft.outbox import Outbox
 from replidict.raft.peer import Peer
 from replidict.raft.read_index import ReadIndex

@@ -32,13 +32,9 @@ from replidict.storage import schema
 from replidict.storage.directory import FILE_NAME, Directory, InitialState, check_sqlite
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.schema import Applied, has_system_rows, put_metadata
-from replidict.storage.snapshot import (
-    check,
-)
+from replidict.storage.snapshot import check
 from replidict.storage.state.journal import read_journal
-from replidict.storage.state.state_table import (
-    read_system_rows,
-)
+from replidict.storage.state.state_table import read_system_rows
 from replidict.storage.write_ahead_log import immutable_uri
 from replidict.text import brief
 from replidict.version import OLDEST

@@ -21,11 +21,7 @@ from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
 from replidict.transport.framing import WireError
 from replidict.transport.handshake import Opened, Received, SessionState
 from replidict.transport.host_lookup import reason
-from replidict.transport.sockets import (
-    CHUNK_BYTES,
-    SocketConnection,
-    connected,
-)
+from replidict.transport.sockets import CHUNK_BYTES, SocketConnection, connected
 
 READ_BYTES = 256 * 1024
 READ_BYTES_UNAUTHENTICATED = 16 * 1024
