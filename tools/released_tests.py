@@ -135,10 +135,15 @@ def unpack(release: str, tree: Path) -> None:
         (tree / name).symlink_to(ROOT / name)
 
 
+def costliest_tier(tree: Path) -> str:
+    """Return the mark of the tests to leave out. Since 1.0.0, those of the command and the adapters are `slow`."""
+    return "exhaustive" if '"exhaustive:' in (tree / "pyproject.toml").read_text() else "slow"
+
+
 def failures(tree: Path, *arguments: str) -> set[str]:
     """Run pytest, and return the ids of the tests that have failed."""
-    command = [sys.executable, "-m", "pytest", "-m", "not slow", "--continue-on-collection-errors", "--tb=short"]
-    command += ["--numprocesses=3", "--dist=loadfile", *arguments]
+    command = [sys.executable, "-m", "pytest", "-m", f"not {costliest_tier(tree)}", "--continue-on-collection-errors"]
+    command += ["--tb=short", "--numprocesses=3", "--dist=loadfile", *arguments]
     status = subprocess.run(command, cwd=tree, check=False).returncode
     if status not in (0, 1):
         raise SystemExit(f"pytest could not run the tests, and exited with {status}")
