@@ -50,7 +50,7 @@ jobs:
           python-version: "3.11"
           cache: pip
           cache-dependency-path: constraints.txt
-      - run: sudo apt-get update && sudo apt-get install -y fuse3 postgresql redis-server
+      - run: sudo apt-get update && sudo apt-get install -y fuse3 postgresql prometheus redis-server
       - run: make test-release
 
   windows:
