@@ -133,7 +133,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--jobs", type=int, default=2, help="processes")
     parser.add_argument("--budget", type=float, help="stop after so many seconds of real time")
     parser.add_argument("--without", choices=sorted(MUTANTS), metavar="MUTANT", help="run a mutant: see --mutants")
-    parser.add_argument("--mutants", action="store_true", help="list the mutants, and what detects each")
+    parser.add_argument("--mutants", action="store_true", help="run the mutants, and show what detects each (slow)")
     parser.add_argument("--lines", type=int, default=80, help="lines of trace to show of a failure")
     parser.add_argument("--whole-trace", action="store_true", help="print the whole trace, even if the seed passes")
     options = parser.parse_args(arguments)
