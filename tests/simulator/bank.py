@@ -106,7 +106,7 @@ class Teller:
             self._sit,
             self._stand,
         ]
-        self._rng.choices(bodies, [1, 6, 3, 1, 3, 1])[0](t)
+        self._rng.choices(bodies, [1, 6, 3, 1, 8, 4])[0](t)
         operation, size = state.command().operation()
         if not operation.writes:
             self._later()
@@ -184,7 +184,7 @@ class Teller:
 
     def _sit(self, t: T) -> None:
         self._seen_values = {}
-        if self._rng.random() < 0.3:
+        if self._rng.random() < 0.5:
             taken = sum(key.startswith("seat") for key in t)
         else:  # this depends only on the prefix
             taken = len(t.sub("seat ")) if self._rng.random() < 0.5 else len(t.scan("seat ", limit=SEATS))
