@@ -70,6 +70,7 @@ def a_late_founder_restores_the_majority(site: Site) -> None:
     site.open("ab", "abc")
     site.elect("ab")
     site.crash("b")
+    site.wait_until(lambda: not site.node("a").engine.state.is_leader, "the cluster needs an election")
     site.open("c", "abc")
     began = site.loop.now
     site.elect("ac")

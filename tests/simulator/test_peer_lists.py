@@ -67,6 +67,22 @@ def test_a_write_shortens_the_wait_only_when_it_is_about_to_fail(writer, delay, 
         assert site.loop.now < delay + timeout
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_idle_founders_notice_an_urgent_write_within_a_heartbeat(seed) -> None:
+    """Otherwise, the candidate needs further rounds of pre-votes, for which a write may have no time."""
+    with new_site(seed) as site:
+        site.open("ab", "abc")
+        candidate = site.node("a").engine.elections
+        voter = site.node("b").engine.elections
+        site.wait(0.2)
+        site.node("a").expect_write(1.5)
+        site.wait(0.1)
+        assert not candidate.is_held_back
+        site.wait_until(lambda: voter.was_asked, "a stands for election")
+        site.wait(0.1)
+        assert not voter.is_held_back
+
+
 @pytest.mark.parametrize("failed_writes", [[], [1.0, 3.9]])
 def test_a_late_founder_waits_for_the_node_with_data(failed_writes) -> None:
     """The first founder's requests for votes don't end the second one's wait, nor do writes that have timed out."""
