@@ -26,6 +26,7 @@ COMMITS = {
     "0.8.0": "a622ee455aecb02e72a2762b58f605cb85b332d4",
     "0.9.0": "6989405b05ac00dbd7446bdf2b4de3a62fb5aa06",
     "1.0.0": "7d4c6396ea073f4315e9c075a5876350f98d336a",
+    "1.1.0": "d1d6984d557326e583ea9f02eeb2a2607cfb2f9c",
 }
 PEERS = [release for release, level in EARLIER_LEVELS.items() if level >= OLDEST.level]
 """The releases that form a cluster with this one."""
