@@ -166,3 +166,38 @@ def test_a_node_that_is_never_idle_gets_its_digest_back(one: Rig, monkeypatch) -
     one.put("small", 1)
     one.store.update_table()
     assert one.store.applied.digest == one.machine.digest()
+
+
+def overwrite_randomly(one: Rig, keys: list[str], count: int) -> list[int]:
+    """Make `count` writes of 100 bytes, 64 at a time. Returns how many of them each step of the table has stored."""
+    one.store.flush()
+    steps = []
+    one.store.table.on_moved = lambda changes: steps.append(len(changes.rows))
+    rng = random.Random(0)
+    for _ in range(count // 64):
+        one.perform(cmd.Update([(encode_key(key), encode(bytes(100))) for key in rng.sample(keys, 64)]))
+    return steps
+
+
+@pytest.mark.parametrize("keys", [3_000, journal.LARGE_KEYS - 1])
+def test_a_dict_below_the_size_of_the_journal_takes_few_steps(one: Rig, keys: int) -> None:
+    """A step stores several changes for each page, instead of writing a page for each change."""
+    one.perform(update("k", keys, 100))
+    steps = overwrite_randomly(one, [f"k/{number}" for number in range(keys)], GATHER_ROWS_AGAIN + 200)
+    assert steps == [GATHER_ROWS_AGAIN]
+
+
+def test_small_writes_between_long_rows_take_small_steps(one: Rig) -> None:
+    """Each of these writes changes a page of its own, so one step for all would keep a slow disk busy for long."""
+    one.perform(cmd.Update([(encode_key(f"k/{number}"), encode(bytes(number % 2 * 3000))) for number in range(6000)]))
+    steps = overwrite_randomly(one, [f"k/{number}" for number in range(0, 6000, 2)], 2 * GATHER_ROWS)
+    assert max(steps) <= 2 * state_table.STEP_PAGES
+
+
+def test_few_rows_beside_large_values_share_a_step(one: Rig) -> None:
+    """The rows that are left after many deletions are on few pages, although their positions are far apart."""
+    for number in range(100):
+        one.perform(put(f"k/{number}", 0), update("gone", 50), cmd.DeletePrefix("gone/"))
+    one.perform(update("large", 5, MIB))
+    steps = overwrite_randomly(one, [f"k/{number}" for number in range(100)], 2 * GATHER_ROWS)
+    assert min(steps) >= GATHER_ROWS

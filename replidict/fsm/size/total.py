@@ -30,3 +30,8 @@ def size_of(keys: KeyMap) -> int:
         series = SERIES_BYTES * len(queues.series) + INDEX_BYTES * len(queues.indexes)
         size += JOB_BYTES * len(queues.jobs) + queues.text_bytes + max(series - SERIES_FREE_BYTES, 0)
     return size
+
+
+def content_bytes(keys: KeyMap) -> int:
+    """Return roughly the size of the encoded keys and values, without the memory that Python adds to each."""
+    return keys.item_bytes - len(keys.items) * keys.weights.key("")
