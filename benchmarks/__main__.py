@@ -12,6 +12,7 @@ from time import perf_counter
 
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.settings import PEERS, Settings, check_directory, present_peers
+from benchmarks.harness.workload import add_flags, workload_of
 from benchmarks.reports import page
 from benchmarks.reports.machine import describe, file_system, heading
 from benchmarks.reports.picture import FORMATS, draw
@@ -61,6 +62,7 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         "--without", action="append", default=[], type=present_name, choices=PEERS, help="leave out a compared system"
     )
     parser.add_argument("--directory", type=Path, help="where the nodes keep their files (default: a temporary one)")
+    add_flags(parser)
     found = parser.parse_args(argv)
     for name in found.names:
         if name not in names:
@@ -88,6 +90,8 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         parser.error(f"--picture {found.picture}: must end in {' or '.join(FORMATS)}")
     if found.directory:
         check_directory(parser, found.directory)
+    only_latency = not found.render and [each.name for each in chosen_by(found)] == ["latency"]
+    found.workload = workload_of(parser, found, only_latency=only_latency)
     return found
 
 
@@ -127,6 +131,7 @@ def run(benchmark: Benchmark, settings: Settings, runs: int, progress: Progress,
             for each in benchmark.measure(settings):
                 if isinstance(each, Step):
                     step = f"{label}, {each.text}"
+                    progress.show(step)
                 elif isinstance(each, Row):
                     rows.append(each)
                     progress.show(f"{step}: {', '.join(labels_of(each))}")
@@ -159,7 +164,9 @@ def measure(options: argparse.Namespace, saved: Saved) -> bool:
     parent = (options.directory or default_directory()).resolve()
     progress = Progress()
     with tempfile.TemporaryDirectory(prefix="replidict-benchmarks-", dir=parent) as directory:
-        settings = Settings(Path(directory), options.quick, peers, all_cases=not options.publish)
+        settings = Settings(
+            Path(directory), options.quick, peers, all_cases=not options.publish, workload=options.workload
+        )
         about = {**describe(Path(directory), peers), "quick": options.quick, "left out": left_out}
         print(heading(about, parent), flush=True)
         for number, benchmark in enumerate(chosen, 1):

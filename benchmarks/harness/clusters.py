@@ -131,7 +131,12 @@ class Cluster:
             member.start()
         for member in self.members:
             member.client.wait_started()
-        self.leader().client.call("writes", threads=1, seconds=0.2)
+        self.leader().client.call("writes", threads=1, seconds=0.2, keys=1)
+
+    def fill(self, keys: int, value_bytes: int = 100, first: int = 0) -> None:
+        """Store the keys that the job `writes` overwrites, from the number `first` on."""
+        piece = max(1, 200_000 // (value_bytes + 100))  # about 200 kB in each call
+        self.at("leader").call("load", keys=keys, piece=piece, value_bytes=value_bytes, first=first)
 
     def leader(self) -> Member:
         """Wait until all running members agree on a leader, and return it."""

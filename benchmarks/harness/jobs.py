@@ -20,7 +20,10 @@ from benchmarks.systems.clients import open_store
 from benchmarks.systems.store import Store, Value
 
 SAMPLE = 4096
-"""How many keys each thread cycles through."""
+"""How many keys each thread cycles through, except in `writes`."""
+
+MOST_WRITES_PER_SECOND = 30_000
+"""`writes` draws enough keys for this rate. With a short list, it would change only a part of a large dict."""
 
 TEXT = "a short string"
 
@@ -66,6 +69,7 @@ class Jobs:
         self._following = threading.Event()
         self._watches: list[Any] = []
         self._clients = [store]
+        self._random = random.Random(0)
 
     def status(self) -> dict[str, Any]:
         return {**self._store.status(), "rss": resident_bytes()}
@@ -96,13 +100,16 @@ class Jobs:
         keys: int = 1000,
         pipelined: bool = False,
     ) -> dict[str, Any]:
-        """Write to `keys` different keys, from several threads. If `pipelined`, one thread keeps as many writes in
+        """Write to random keys out of `keys`, from several threads. If `pipelined`, one thread keeps as many writes in
         flight instead."""
         store: Any = self._store  # not every system can pipeline
         value = value_of(kind, value_bytes)
+        count = min(int(seconds * MOST_WRITES_PER_SECOND), 5 * keys)  # five draws per key miss under 1% of the keys
+        drawn = [key_of(number) for number in self._random.choices(range(keys), k=max(count, threads))]
         if pipelined:
-            return dict(store.pipelined_writes(samples(1, keys)[0], value, threads, seconds))
-        return run_threads(lambda key: store.set(key, value), samples(threads, keys), seconds)
+            return dict(store.pipelined_writes(drawn, value, threads, seconds))
+        by_thread = [drawn[number::threads] for number in range(threads)]
+        return run_threads(lambda key: store.set(key, value), by_thread, seconds)
 
     def reads(
         self, *, threads: int, seconds: float, kind: str, keys: int = 1000, pipelined: bool = False

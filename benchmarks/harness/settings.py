@@ -6,11 +6,12 @@ import argparse
 import os
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
 from benchmarks.harness.clusters import Cluster, cluster
+from benchmarks.harness.workload import Workload
 from benchmarks.reports.results import Caveat, Note, Row, Step
 from benchmarks.systems import diskcache, etcd, hashicorp, pysyncobj
 
@@ -28,6 +29,8 @@ class Settings:
     peers: tuple[str, ...]
     all_cases: bool = True
     """Whether to also measure cases that the page doesn't show."""
+    workload: Workload = field(default_factory=Workload)
+    """What `latency` measures."""
 
     def pick(self, full: T, quick: T) -> T:
         """Return `quick` in a quick run, otherwise `full`."""

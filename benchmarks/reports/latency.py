@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from benchmarks.reports.page import number
 from benchmarks.reports.results import Result
 from benchmarks.reports.terminal import remarks
 
 WIDTH = 80
-LINE = "{:39}{:>11}{:>17}{:>12}"
+LINE = "{:42}{:>9}{:>17}{:>12}"
 
 
 def latency_table(result: Result) -> str:
-    """Format the result of `latency`. The name of a row's case is the heading above it."""
-    lines = []
+    """Format the result of `latency`. Its note says what was measured, and the name of a row's case is the
+    heading above it."""
+    lines = [*result.notes, ""]
     columns = ["median", "99th percentile", "per second"]
     for rows in result.tables():
         [heading] = rows[0].case
@@ -24,6 +27,6 @@ def latency_table(result: Result) -> str:
             rate = number(row.figures["per s"])
             lines.append(LINE.format(f"  {row.case[heading]}", median, tail, rate))
         lines.append("")
-    lines += remarks(result, WIDTH)
+    lines += remarks(replace(result, notes=[]), WIDTH)
     lines.append("To measure your own cluster: replidict bench --node HOST:PORT")
     return "\n".join(lines)

@@ -5,19 +5,26 @@ It uses the same processes and timing loops as `writes` and `reads`, so its figu
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from typing import Any
 
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.clusters import Cluster, address_of, connected
 from benchmarks.harness.settings import Measured, Settings, latency
+from benchmarks.harness.workload import KEY_BYTES
 from benchmarks.reports.latency import latency_table
-from benchmarks.reports.results import Row, Step
+from benchmarks.reports.results import Note, Row, Step
 from benchmarks.support.processes import Child, Failed
 from benchmarks.systems import disk
+from replidict.text import counted
 
-WRITE = "Write of 100 bytes, synced to disk"
+WRITE = "Write of {}, synced to disk"
 RECORD = "Write of a nested record of 2 kB"
 SCALE = "For scale"
+CLUSTERS = ("Single node", "Two nodes", "Three nodes", "Four nodes", "Five nodes", "Six nodes", "Seven nodes")
+
+RECORD_KEYS = 20
+"""Records are written to this many keys, which then get their usual values back."""
 
 
 def timed(client: Child, job: str, **arguments: Any) -> dict[str, float]:
@@ -28,36 +35,65 @@ def timed(client: Child, job: str, **arguments: Any) -> dict[str, float]:
     return latency(found)
 
 
-def writes(what: str, client: Child, seconds: float, threads: int = 1) -> Row:
-    timed(client, "writes", threads=1, seconds=seconds / 4)  # warm up
-    return Row("replidict", {WRITE: what}, timed(client, "writes", threads=threads, seconds=seconds))
+def writes(settings: Settings, what: str, client: Child, seconds: float, threads: int = 1) -> Row:
+    workload = settings.workload
+    arguments = {"keys": workload.keys, "value_bytes": workload.size}
+    timed(client, "writes", threads=1, seconds=seconds / 4, **arguments)  # warm up
+    figures = timed(client, "writes", threads=threads, seconds=seconds, **arguments)
+    heading = WRITE.format(counted(workload.size, "byte"))
+    return Row("replidict", {heading: what}, figures)
 
 
-def one_round(settings: Settings, single: Cluster, three: Cluster) -> Measured:
+def one_round(settings: Settings, single: Cluster, cluster: Cluster) -> Measured:
+    """With `--nodes 1`, `cluster` is the single node."""
+    workload = settings.workload
     seconds = settings.pick(0.5, 0.1)
-    yield writes("Single node", single.at("leader"), seconds)
-    yield writes("Three nodes, on the leader", three.at("leader"), seconds)
-    yield writes("Three nodes, on a follower", three.at("follower"), seconds)
-    # The program stays only for its own row, because applying the others' writes would take CPU time from them.
-    with connected(address_of(three.at("leader"))) as program:
-        yield writes("Three nodes, from a connected program", program, seconds)
-    yield writes("Three nodes, 64 threads on the leader", three.at("leader"), seconds, threads=64)
-    records = timed(three.at("leader"), "writes", threads=1, seconds=seconds, kind="record")
-    yield Row("replidict", {RECORD: "Three nodes, on the leader"}, records)
-    three.at("leader").call("fill")  # replaces the records, which take longer to read
-    reads = timed(three.at("leader"), "reads", threads=1, seconds=seconds / 2, kind="linearizable")
+    name = CLUSTERS[workload.nodes - 1]
+    yield writes(settings, "Single node", single.at("leader"), seconds)
+    if workload.nodes > 1:
+        yield writes(settings, f"{name}, on the leader", cluster.at("leader"), seconds)
+        yield writes(settings, f"{name}, on a follower", cluster.at("follower"), seconds)
+        # The program stays only for its own row, because applying the others' writes would take CPU time from them.
+        with connected(address_of(cluster.at("leader"))) as program:
+            yield writes(settings, f"{name}, from a connected program", program, seconds)
+    leader = cluster.at("leader")
+    if workload.threads > 1:
+        yield writes(settings, f"{name}, {workload.threads} threads on the leader", leader, seconds, workload.threads)
+
+    record_keys = min(workload.keys, RECORD_KEYS)
+    records = timed(leader, "writes", threads=1, seconds=seconds, kind="record", keys=record_keys)
+    yield Row("replidict", {RECORD: f"{name}, on the leader"}, records)
+    cluster.fill(record_keys, workload.size)
+
+    reads = timed(leader, "reads", threads=1, seconds=seconds / 2, kind="linearizable", keys=workload.keys)
     yield Row("replidict", {SCALE: "Linearizable read on the leader"}, reads)
     syncs = disk.sync(settings.directory, seconds / 2)
     yield Row("disk", {SCALE: "One sync of this disk"}, latency(syncs))
 
 
+def fill(settings: Settings, cluster: Cluster) -> Measured:
+    """Store the keys in parts that take a few seconds each, and wait until all nodes have them."""
+    workload = settings.workload
+    part = 50_000_000 // (workload.size + KEY_BYTES)
+    for first in range(0, workload.keys, part):
+        yield Step(f"filling {counted(len(cluster.members), 'node')}: {first:,} of {counted(workload.keys, 'key')}")
+        cluster.fill(min(part, workload.keys - first), workload.size, first)
+    for member in cluster.members:
+        member.client.call("barrier")
+
+
 def measure(settings: Settings) -> Measured:
     """All rounds share the same clusters, because starting new ones would take too long on a slow machine."""
-    with settings.cluster(count=1) as single, settings.cluster() as three:
+    nodes = settings.workload.nodes
+    yield Note(settings.workload.describe())
+    with ExitStack() as stack:
+        clusters = {count: stack.enter_context(settings.cluster(count=count)) for count in sorted({1, nodes})}
+        for cluster in clusters.values():
+            yield from fill(settings, cluster)
         rounds = settings.pick(3, 1)
         for number in range(1, rounds + 1):
             yield Step(f"round {number} of {rounds}")
-            yield from one_round(settings, single, three)
+            yield from one_round(settings, clusters[1], clusters[nodes])
 
 
 BENCHMARK = Benchmark(

@@ -14,8 +14,6 @@ FIRST = "key-00000000"
 def measure(settings: Settings) -> Measured:
     for keys in settings.pick((100_000, 1_000_000), (2_000,)):
         for system in settings.with_peers("etcd"):
-            if system == "etcd" and keys > 100_000:
-                continue  # loading etcd would take longer than the rest of this benchmark
             with settings.cluster(system, 1) as cluster:
                 member = cluster.members[0]
                 member.client.call("load", keys=keys, piece=1_000)
@@ -23,7 +21,7 @@ def measure(settings: Settings) -> Measured:
                 start = perf_counter()
                 member.start(first_key=FIRST)
                 greeting = member.client.wait_started()
-                figures = {"first read s": perf_counter() - start}
+                figures = {"first read s": perf_counter() - start, "CPU s": cluster.cpu_seconds()}
                 if system == "replidict":
                     figures |= {
                         "import and open s": greeting["opened"],
@@ -39,6 +37,6 @@ BENCHMARK = Benchmark(
     "restart",
     "Restart to the first local read, one node",
     measure,
-    compare=("first read s",),
+    compare=("first read s", "CPU s"),
     against=("etcd",),
 )

@@ -9,11 +9,20 @@ from typing import Any
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.clusters import Cluster
 from benchmarks.harness.settings import Measured, Settings, clients_of, complaints, latency, with_batching
+from benchmarks.harness.workload import HEADLINE_KEYS
 from benchmarks.reports.results import ANY, Note, Row
 from benchmarks.systems import disk, etcd, pysyncobj
 from benchmarks.systems.bare_replication import replicated
 
 BARE = "bare replication"
+
+
+def key_count(settings: Settings) -> int:
+    return settings.pick(HEADLINE_KEYS, 1_000)
+
+
+def warm_up(settings: Settings, cluster: Cluster, place: str) -> None:
+    cluster.at(place).call("writes", threads=1, seconds=settings.pick(0.3, 0.1), keys=key_count(settings))
 
 
 def one_case(
@@ -22,7 +31,8 @@ def one_case(
     """Measure one row. `write` says what is special about it, and `arguments` go to the job."""
     client = cluster.at(place)
     before = cluster.cpu_seconds()
-    found = client.call("writes", threads=threads, seconds=settings.pick(1.0, 0.2), **arguments)
+    seconds = settings.pick(2.0 if threads == 64 else 1.0, 0.2)  # the highest rate includes a merge of the journal
+    found = client.call("writes", threads=threads, seconds=seconds, keys=key_count(settings), **arguments)
     figures = latency(found)
     if found["count"]:
         figures["CPU us"] = (cluster.cpu_seconds() - before) / found["count"] * 1e6
@@ -34,6 +44,8 @@ def one_case(
 
 def single_node(settings: Settings, system: str, name: str, **config: Any) -> Measured:
     with settings.cluster(system, 1, **config) as cluster:
+        cluster.fill(key_count(settings))
+        warm_up(settings, cluster, "leader")
         for threads in settings.pick((1, 64), (1, 16)):
             yield from one_case(settings, cluster, name, "leader", threads)
 
@@ -42,8 +54,9 @@ def three_nodes(settings: Settings, system: str) -> Measured:
     """Measure a system with each of its clients. hashicorp/raft takes only bytes, and only on its leader."""
     places = ("leader",) if system == "hashicorp/raft" else ("leader", "follower")
     with settings.cluster(system) as cluster:
+        cluster.fill(key_count(settings))
         for place in places:
-            cluster.at(place).call("writes", threads=1, seconds=0.1)  # warm up
+            warm_up(settings, cluster, place)
             for threads in settings.pick((1, 16, 64), (1, 16)):
                 for name, pipelined in clients_of(system):
                     yield from one_case(settings, cluster, name, place, threads, pipelined=pipelined)
@@ -71,12 +84,14 @@ def measure(settings: Settings) -> Measured:
         yield from single_node(settings, "diskcache", "diskcache, not synced")
         yield from single_node(settings, "diskcache", "diskcache, synced", full=True)
     with settings.cluster(secret=secrets.token_hex(32)) as cluster:
-        cluster.at("leader").call("writes", threads=1, seconds=0.1)  # warm up
+        cluster.fill(key_count(settings))
+        warm_up(settings, cluster, "leader")
         for threads in settings.pick((1, 64), (1,)):
             yield from one_case(settings, cluster, "replidict", "leader", threads, "secret")
     peers = ("etcd", "hashicorp/raft", "PySyncObj")
     for system in with_batching(settings.with_peers(*peers, quick=peers)):
         yield from three_nodes(settings, system)
+    yield Note(f"each system holds {key_count(settings):,} keys, and the writes go to random ones")
     yield Note("pipelined, submit: one thread keeps as many writes in flight as `threads` says")
     yield Note("CPU us: user and system time of all nodes for each write, also of the callers where these are in them")
 

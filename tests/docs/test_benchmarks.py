@@ -11,7 +11,7 @@ import signal
 import socket
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from itertools import pairwise, product
 from pathlib import Path
 from types import SimpleNamespace
@@ -23,11 +23,12 @@ import replidict
 from benchmarks import overload
 from benchmarks.__main__ import arguments, chosen_by, default_directory, main, rounds_of
 from benchmarks.harness.clusters import cluster
-from benchmarks.harness.settings import complaints
+from benchmarks.harness.jobs import Jobs
+from benchmarks.harness.settings import Settings, complaints
 from benchmarks.reports import machine, page, picture
 from benchmarks.reports.results import ANY, Caveat, Note, Result, Row, load, medians
 from benchmarks.reports.terminal import plain
-from benchmarks.suite import BENCHMARKS
+from benchmarks.suite import BENCHMARKS, latency
 from benchmarks.suite.latency import timed
 from benchmarks.suite.locks import between
 from benchmarks.support.measure import percentile, run_threads
@@ -36,6 +37,7 @@ from benchmarks.systems import etcd, etcd_wire, hashicorp
 from tests.support.clusters import wait_until
 from tests.support.platforms import needs_linux
 from tests.support.share import is_alive, node_processes
+from tests.support.storage import copy_node_files, open_rig
 
 pytestmark = pytest.mark.slow
 
@@ -82,9 +84,60 @@ def test_without_names_it_prints_the_latency_of_writes(tmp_path: Path) -> None:
     ]
     assert max(map(len, done.stdout.splitlines())) <= 80
     assert "replidict bench" in done.stdout.splitlines()[-1]
+    assert "3 nodes, 30,000 keys, values of 100 bytes, 1 and 64 threads" in done.stdout
     assert "left out" not in done.stdout
     assert "round 1 of 1" in done.stderr
     assert list(files.iterdir()) == []
+
+
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize(("nodes", "name"), [(1, "Single node"), (5, "Five nodes")])
+def test_the_flags_choose_what_latency_measures(nodes: int, name: str, tmp_path: Path) -> None:
+    """The nodes really hold the keys and values that the output names."""
+    workload = arguments(f"--nodes {nodes} --keys 50 --size 700 --threads 3".split()).workload
+    rows = []
+    with closing(latency.measure(Settings(tmp_path, quick=True, peers=(), workload=workload))) as measuring:
+        assert next(measuring).text.endswith("50 keys, values of 700 bytes, 1 and 3 threads")
+        for each in measuring:
+            if isinstance(each, Row):
+                rows.append(each)
+                if each.system == "disk":  # the last row, while the nodes still run
+                    break
+        [last_node] = tmp_path.glob(f"*/n{nodes - 1}")
+        copied = copy_node_files(last_node, tmp_path / "copy")
+    with open_rig(copied) as node:
+        values = node.content().values()
+    assert len(values) == 50
+    assert {len(value) for value in values if isinstance(value, bytes)} == {700}
+    assert {"Write of 700 bytes, synced to disk": f"{name}, 3 threads on the leader"} in [row.case for row in rows]
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("--nodes 0", "--nodes: '0' is not a whole number from 1 to 7"),
+        ("--keys 5k", "--keys: '5k' is not a whole number"),
+        ("--size -1", "--size: '-1' is not a whole number from 0 to 1048576"),
+        ("--threads 1.5", "--threads: '1.5' is not a whole number"),
+        ("--keys 10000000 --size 1000000", "lower --keys, --size or --nodes"),
+        ("writes --keys 5", "--keys applies only to `latency`"),
+        ("--all --size 0", "--size applies only to `latency`"),
+    ],
+)
+def test_a_case_that_cannot_be_measured_is_refused(line: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        arguments(line.split())
+    assert message in capsys.readouterr().err
+
+
+def test_large_values_get_fewer_keys_by_default() -> None:
+    assert arguments(["--size", "1000000"]).workload.keys == 30
+
+
+def test_pipelined_writes_reach_the_whole_dict() -> None:
+    """Otherwise etcd would be measured on fewer keys than replidict."""
+    store = SimpleNamespace(pipelined_writes=lambda keys, *_: {"different keys": len(set(keys))})
+    assert Jobs(store).writes(threads=64, seconds=5, keys=30_000, pipelined=True)["different keys"] > 29_000
 
 
 @pytest.mark.exhaustive
@@ -420,6 +473,7 @@ def test_hashicorp_raft_takes_writes_and_reads(tmp_path: Path) -> None:
     """The Go program builds, elects a leader, and handles the operations that are timed."""
     with cluster(tmp_path, "hashicorp/raft", 3) as members:
         client = members.at("leader")
+        members.fill(2000)
         client.call("fill")
         assert client.call("reads", threads=2, seconds=0.1, kind="linearizable")["count"] > 0
         written = client.call("writes", threads=2, seconds=0.1)

@@ -169,6 +169,20 @@ func run(request Request, operation func(key string) error) figures {
 	return found
 }
 
+// load stores a value under so many keys. It starts all writes before it waits, so that they are committed in batches.
+func load(node *raft.Raft, keys int, value []byte) error {
+	futures := make([]raft.ApplyFuture, keys)
+	for number := range futures {
+		futures[number] = node.Apply(command(fmt.Sprintf("key-%08d", number), value), timeout)
+	}
+	for _, future := range futures {
+		if err := future.Error(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 func perform(node *raft.Raft, state *store, request Request) (interface{}, error) {
 	switch request.Job {
 	case "status":
@@ -186,13 +200,9 @@ func perform(node *raft.Raft, state *store, request Request) (interface{}, error
 		rand.Read(value)
 		return run(request, func(key string) error { return node.Apply(command(key, value), timeout).Error() }), nil
 	case "fill":
-		for number := 0; number < 1000; number++ {
-			key := fmt.Sprintf("key-%08d", number)
-			if err := node.Apply(command(key, []byte("a short string")), timeout).Error(); err != nil {
-				return nil, err
-			}
-		}
-		return nil, nil
+		return nil, load(node, 1000, []byte("a short string"))
+	case "load":
+		return nil, load(node, request.Arguments.Keys, make([]byte, request.Arguments.ValueBytes))
 	case "reads":
 		return run(request, func(key string) error {
 			err := node.VerifyLeader().Error()
