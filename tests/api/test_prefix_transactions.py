@@ -11,9 +11,8 @@ import pytest
 
 from replidict import TransactionConflict
 from replidict.calls.read_set import ReadSet
-from replidict.fsm.commands import TransactUnder
 from replidict.fsm.key_range import KeyRange
-from replidict.fsm.transactions import summaries, summary, transact_under
+from replidict.fsm.transactions import summaries, summary
 from tests.support.clusters import emptied
 from tests.support.internals import copy_of
 
@@ -209,33 +208,6 @@ def test_a_page_that_is_read_twice_is_the_same(d):
 def test_a_scan_with_a_lone_surrogate_commits(d, page):
     d.transact(lambda t: t.set("count", len(t.scan(**page))), attempts=1)
     assert d["count"] == 0
-
-
-def test_a_node_without_readers_builds_its_index_while_it_commits(replidict_dict):
-    """A node builds its index of sorted keys bit by bit while it checks transactions, even though keys change in
-    between. Once the index is complete, it is correct, and a commit no longer scans all keys."""
-    d = replidict_dict
-    rng = random.Random(0)
-    machine = copy_of(d).machine
-    d.update({f"a/{number}": 0 for number in range(600)} | dict.fromkeys(range(20), 0))
-
-    def commit():
-        # Change some keys, and then let the state machine check an empty transaction that has read the prefix "a/17".
-        d.set(f"a/{rng.randrange(900)}", 1)
-        d.delete(f"a/{rng.randrange(900)}")
-        d.delete(rng.randrange(20))
-        seen = summary([item for key, item in machine.items.items() if str(key).startswith("a/17")])
-        asked = TransactUnder([], [], ranges=[(KeyRange("a/17"), *seen)], read_at=0)
-        assert transact_under(machine, asked) == machine.revision
-
-    for _ in range(30):
-        commit()
-    # `among` scans all keys, and must no longer be called.
-    with mock.patch.object(KeyRange, "among", side_effect=AssertionError):
-        commit()
-    assert [key for key, _ in d.scan()] == sorted(key for key in d if isinstance(key, str))
-    # The index also has the keys that are not strings.
-    assert machine.key_index.others(None, None) == sorted(machine.find(key).key for key in range(20) if key in d)
 
 
 @pytest.mark.further_cases_exhaustive

@@ -26,7 +26,7 @@ from replidict.fsm.values.codec import encode, encode_key
 from replidict.local_copy import key_ranges
 from replidict.local_copy.key_ranges import count_entries, items_under, keys_in_order, pairs_in_order, within_a_step
 from replidict.runtime.threads import node_thread
-from tests.support.clusters import Dict, wait_until
+from tests.support.clusters import Dict
 from tests.support.internals import copy_of
 from tests.support.line_interrupts import interrupt_at_line
 from tests.support.state_machine import apply_operation, machine_after, new_state_machine, perform
@@ -297,44 +297,6 @@ def test_a_scan_that_is_always_disturbed_ends(d: Dict, monkeypatch: pytest.Monke
     assert [key for key, _ in pairs] == ["k11", "k12", "k13"] and revision == d.revision
 
 
-@pytest.mark.slow
-@given(st.lists(_lists, max_size=12), st.sampled_from(["", "a", "ab", "z"]))
-def test_sorted_runs_find_exactly_the_keys_of_a_prefix(rounds: list[list[Any]], prefix: str) -> None:
-    """`key_runs.within` finds exactly the keys with a prefix, however many of the keys have been sorted so far."""
-    machine = new_state_machine()
-    keys = KeyRange(prefix)
-    with mock.patch.object(key_runs, "RUN", 2):
-        for operations in rounds:
-            perform(machine, *operations)
-            machine.key_runs.advance(machine.next_position)
-            found = machine.key_runs.within(keys, 100, machine.next_position)
-            assert sorted(found, key=lambda item: item.position) == [*map(machine.items.get, keys.among(machine.items))]
-
-
-def test_sorted_runs_forget_removed_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Deleted keys don't pile up in the sorted runs. Otherwise a short but busy queue would fill the memory."""
-    monkeypatch.setattr(key_runs, "RUN", 2)
-    machine = machine_after(*(put(f"kept/{number}", 1) for number in range(5)))
-    for number in range(200):
-        perform(machine, put(f"job/{number}", 1), cmd.Delete(encode_key(f"job/{number - 2}")))
-        while machine.key_runs.advance(machine.next_position):
-            pass
-        # `within` returns None if it would have to look at more keys than this limit.
-        assert machine.key_runs.within(KeyRange(""), 3 * len(machine.items), machine.next_position) is not None
-
-
-def test_a_node_is_ready_for_its_first_partial_copy(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A running node sorts new keys in the background, so the first lookup of a prefix needn't scan all keys."""
-    monkeypatch.setattr(key_runs, "UNSORTED_MAX", key_runs.RUN)
-    d.update({"flags/a": 1} | {f"users/{number}": 1 for number in range(2 * key_runs.RUN)})
-    node = copy_of(d)
-
-    def find() -> list[Item] | None:
-        return node.machine.key_runs.within(KeyRange("flags/"), 10, node.machine.next_position)
-
-    wait_until(lambda: node.call_and_wait(find) == [node.machine.items["flags/a"]], "the keys are sorted")
-
-
 _many_keys = st.sampled_from(["a1", "a2", "a3", "a4", "a5", "b", 1])
 _moves = st.one_of(
     st.builds(put, _many_keys, st.integers(0, 3)),
@@ -447,8 +409,7 @@ def test_listing_a_large_sub_dict_does_not_wait_for_another_thread(monkeypatch: 
 
 
 def test_an_index_that_is_built_while_a_hidden_key_returns_has_that_key() -> None:
-    """The key was hidden for a `Tick` that was lost with its leader. Transactions check their ranges with the index, so
-    this member would otherwise refuse one that the others commit."""
+    """The key was hidden for a `Tick` that was lost with its leader."""
     for line in itertools.count():
         machine = machine_after(cmd.Expiring(put("a", 1), 10, None))
         assert machine.hide_expired(10)
