@@ -13,7 +13,7 @@ from replidict.calls.entries import counts_of, entries_of, jobs_of, last_of, len
 from replidict.errors import NotCommitted, ReadTimeout
 from replidict.fsm import commands as cmd
 from replidict.fsm.outcomes import Item
-from replidict.fsm.queues import JobRecord, key_of
+from replidict.fsm.queues import JobRecord, entry_prefix, key_of
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.transactions import conflicts_under
 from replidict.fsm.values.equality import canonical_keys
@@ -63,6 +63,17 @@ def is_quick(machine: StateMachine, query: q.Query) -> bool:
         case q.Holders(name):
             return name is not None
     return isinstance(query, q.Find | q.Tokens | q.Quotas)
+
+
+def finds_nothing(machine: StateMachine, query: q.Query) -> bool:
+    """Whether this is a query that precedes a new series, and is sure to have an empty answer. Unlike `answer_to`, this
+    never sorts the dict. Only the node's thread may call it."""
+    match query:
+        case q.ReadEntries(prefix, after=0) if prefix not in machine.coordination.queues.series:
+            return machine.few_under(entry_prefix(prefix)) == []
+        case q.Pairs(bytes(packed_prefix), limit=1, values=False):
+            return machine.few_under(q.unpack_text(packed_prefix)) == []
+    return False
 
 
 def row_of(machine: StateMachine, item: Item, values: bool = True, job: JobRecord | None = None) -> Row:
