@@ -71,6 +71,14 @@ def work_of(machine, operation):
     return machine.items.work
 
 
+@pytest.fixture
+def heartbeat():
+    """What `keep_alive` calls."""
+    token = on_long_work.set(mock.Mock())
+    yield on_long_work.get()
+    on_long_work.reset(token)
+
+
 SENDERS = {"trusted": lambda operation: operation, "token": lambda operation: cmd.AsToken("id", operation)}
 any_sender = pytest.mark.parametrize("sent", SENDERS.values(), ids=SENDERS)
 
@@ -197,16 +205,21 @@ def test_huge_ranges_cost_little_more_than_one_scan(sent):
         assert work_of(machine, sent(transaction)) <= 1.25 * len(machine.items)
 
 
-def test_after_a_restart_each_check_sorts_a_part_of_the_keys(monkeypatch):
+def test_a_search_gives_up_beyond_its_limit_and_sends_heartbeats_until_then(heartbeat, monkeypatch):
+    """So the caller can scan a huge range instead."""
+    monkeypatch.setattr("replidict.runtime.long_work.BATCH_SIZE", 100)
+    machine = machine_with(*USERS)
+    heartbeat.reset_mock()
+    assert len(machine.key_runs.within(KeyRange(""), 1000, machine.next_position)) == 1000
+    assert heartbeat.call_count >= 10
+    assert machine.key_runs.within(KeyRange(""), 999, machine.next_position) is None
+
+
+def test_after_a_restart_each_check_sorts_a_part_of_the_keys(heartbeat, monkeypatch):
     """The node sends heartbeats meanwhile, and scans the keys until all are sorted."""
     monkeypatch.setattr(key_runs, "RUN", 16)
     machine = machine_with("a/1", *USERS)
-    heartbeat = mock.Mock()
-    token = on_long_work.set(heartbeat)
-    try:
-        assert [work_of(machine, having_read("a/", 1)) for _ in range(3)] == [1001, 1001, 1]
-    finally:
-        on_long_work.reset(token)
+    assert [work_of(machine, having_read("a/", 1)) for _ in range(3)] == [1001, 1001, 1]
     assert heartbeat.call_count > len(USERS) / key_runs.RUN
 
 
@@ -243,3 +256,13 @@ def test_a_new_queue_looks_only_at_its_own_entries():
     machine = machine_with(key_of("users/", 7), *USERS[1:])
     assert work_of(machine, cmd.AdoptEntries("users/", True)) == 1
     assert machine.coordination.queues.count("users/") == 1
+
+
+@pytest.mark.parametrize("empty_at", [0, 1])
+def test_a_node_sends_heartbeats_while_it_adopts_many_entries(empty_at, heartbeat, monkeypatch):
+    """The entries may have been stored before or after the sender has looked for them."""
+    monkeypatch.setattr("replidict.fsm.queue_operations.BATCH_SIZE", 100)
+    machine = machine_with("a")
+    perform(machine, update(key_of("s/", number) for number in range(1, 1001)))
+    perform(machine, cmd.AdoptEntries("s/", False, empty_at))
+    assert heartbeat.call_count >= 10
