@@ -434,3 +434,58 @@ def test_an_index_that_is_built_while_a_hidden_key_returns_has_that_key() -> Non
         if not interrupt_at_line(line, keep_the_key, partial(key_ranges.count_keys, machine, "a")):
             break
         assert indexed(machine) == (["a"], [])
+
+
+def _index_of(machine: StateMachine) -> KeyIndex:
+    machine.key_index = KeyIndex()
+    machine.key_index.fill(machine.copy())
+    return machine.key_index
+
+
+def test_an_index_that_is_not_filled_gives_no_answer() -> None:
+    """So a reader that has waited behind an interrupted one tries again, instead of missing keys."""
+    assert KeyIndex().count("") is None
+
+
+def test_the_keys_that_contain_a_text_follow_later_changes() -> None:
+    """An earlier answer stays as it was."""
+    machine = machine_after(put("a.x", 0), put("b", 0))
+    index = _index_of(machine)
+    before = index.containing(".x")
+    perform(machine, cmd.Delete(encode_key("a.x")), put("c.x", 0), put("d", 0))
+    assert (before, index.containing(".x")) == (["a.x"], ["c.x"])
+
+
+def test_each_stream_has_its_own_count() -> None:
+    """An entry of a stream that was never counted leaves the count of a large one unchanged."""
+    machine = _with_entries(key_index.MANY_KEYS + 1)
+    before = count_entries(machine, "s")
+    perform(machine, put(key_of("t", 1), 0))
+    assert (count_entries(machine, "s"), count_entries(machine, "t")) == (before, 1)
+
+
+def test_a_hidden_key_returns_to_its_place_in_a_large_sub_dict(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is the oldest key again, although the index has learnt of it last."""
+    monkeypatch.setattr(key_index, "MANY_KEYS", 1)
+    machine = machine_after(cmd.Expiring(put("a3", 0), 10, None), put("a1", 0), put("a2", 0))
+    assert machine.hide_expired(10)
+    assert [*items_under(machine, "a")] == ["1", "2"]
+    perform(machine, cmd.Expire(encode_key("a3"), None))
+    assert [*items_under(machine, "a")] == ["3", "1", "2"]
+
+
+def test_a_sub_dict_that_is_cleared_during_a_read_has_no_ends() -> None:
+    """The map can be ahead of the index."""
+    assert _index_of(_with_entries(key_index.MANY_KEYS + 1)).ends("s", {}) is None
+
+
+def test_the_insertion_orders_do_not_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only those of the last prefixes are kept, and only until most of their keys have been replaced."""
+    monkeypatch.setattr(key_index, "MANY_KEYS", 1)
+    monkeypatch.setattr(key_index, "ORDERS_MAX", 2)
+    machine = machine_after(*(put(prefix + digit, 0) for prefix in "abc" for digit in "12"))
+    index = _index_of(machine)
+    for prefix in "abc":
+        items_under(machine, prefix)
+    perform(machine, put("c3", 0), *[cmd.Delete(encode_key("b1")), put("b1", 0)] * 3)
+    assert index.count("") == 7 and [*index._orders] == ["c"]

@@ -41,7 +41,7 @@ SCOPE = [
     "fsm/locks.py", "fsm/leases.py", "fsm/clock.py", "fsm/coordination.py", "fsm/queues.py", "fsm/queue_operations.py",
     "fsm/transactions.py", "fsm/arithmetic.py", "fsm/access/guard.py", "local_copy/locks.py", "local_copy/leases.py",
     "local_copy/watch_history.py", "calls/read_set.py", "client/partial_copy.py", "node/serving/pending_queries.py",
-    "node/serving/effect_feed.py", "storage/archive/replay.py",
+    "node/serving/effect_feed.py", "storage/archive/replay.py", "fsm/key_runs.py", "fsm/key_index.py",
 ]  # fmt: skip
 
 ALL_TIERS = ["tests/raft", "tests/local_copy", "tests/storage", "tests/simulator"]
