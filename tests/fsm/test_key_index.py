@@ -26,7 +26,7 @@ from replidict.fsm.values.codec import encode, encode_key
 from replidict.local_copy import key_ranges
 from replidict.local_copy.key_ranges import count_entries, items_under, keys_in_order, pairs_in_order, within_a_step
 from replidict.runtime.threads import node_thread
-from tests.support.clusters import Dict, wait_until
+from tests.support.clusters import Dict
 from tests.support.internals import copy_of
 from tests.support.line_interrupts import interrupt_at_line
 from tests.support.state_machine import apply_operation, machine_after, new_state_machine, perform
@@ -249,6 +249,23 @@ def test_the_index_is_built_by_the_first_scan(d: Dict) -> None:
     assert d.scan("c") == [("c", 3)] and copy_of(d).machine.key_index is index
 
 
+def test_a_rare_small_scan_does_not_sort_the_dict_again(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An index that nobody reads is dropped. Only a scan that soon follows another, or a large one, builds it again."""
+    monkeypatch.setattr(key_index, "MAX_QUEUED", 40)
+    monkeypatch.setattr(key_ranges, "RARE_AFTER", 10)
+    d.update({f"users/{number}": 0 for number in range(100)} | {"config/b": 2, "config/a": 1})
+    d.scan("config/")
+
+    def is_sorted_after(short_lived_count: int, prefix: str) -> bool:
+        d.update(dict.fromkeys(range(short_lived_count), 0))
+        d.delete_many(range(short_lived_count))
+        assert d.scan(prefix) == sorted(pair for pair in d.items() if pair[0].startswith(prefix))
+        return copy_of(d).machine.key_index is not None
+
+    assert [is_sorted_after(count, "config/") for count in (30, 30, 1)] == [False, False, True]
+    assert is_sorted_after(30, "users/")
+
+
 def test_keys_of_other_types_come_last(d: Dict) -> None:
     """Without a prefix, keys of other types follow the strings, in the order of their bytes. A page can begin among
     them."""
@@ -295,44 +312,6 @@ def test_a_scan_that_is_always_disturbed_ends(d: Dict, monkeypatch: pytest.Monke
     monkeypatch.setattr(KeyIndex, "texts", disturbed)
     revision, pairs = pairs_in_order(copy_of(d).machine, "k1", "k10", 3)
     assert [key for key, _ in pairs] == ["k11", "k12", "k13"] and revision == d.revision
-
-
-@pytest.mark.slow
-@given(st.lists(_lists, max_size=12), st.sampled_from(["", "a", "ab", "z"]))
-def test_sorted_runs_find_exactly_the_keys_of_a_prefix(rounds: list[list[Any]], prefix: str) -> None:
-    """`key_runs.within` finds exactly the keys with a prefix, however many of the keys have been sorted so far."""
-    machine = new_state_machine()
-    keys = KeyRange(prefix)
-    with mock.patch.object(key_runs, "RUN", 2):
-        for operations in rounds:
-            perform(machine, *operations)
-            machine.key_runs.advance(machine.next_position)
-            found = machine.key_runs.within(keys, 100, machine.next_position)
-            assert sorted(found, key=lambda item: item.position) == [*map(machine.items.get, keys.among(machine.items))]
-
-
-def test_sorted_runs_forget_removed_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Deleted keys don't pile up in the sorted runs. Otherwise a short but busy queue would fill the memory."""
-    monkeypatch.setattr(key_runs, "RUN", 2)
-    machine = machine_after(*(put(f"kept/{number}", 1) for number in range(5)))
-    for number in range(200):
-        perform(machine, put(f"job/{number}", 1), cmd.Delete(encode_key(f"job/{number - 2}")))
-        while machine.key_runs.advance(machine.next_position):
-            pass
-        # `within` returns None if it would have to look at more keys than this limit.
-        assert machine.key_runs.within(KeyRange(""), 3 * len(machine.items), machine.next_position) is not None
-
-
-def test_a_node_is_ready_for_its_first_partial_copy(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A running node sorts new keys in the background, so the first lookup of a prefix needn't scan all keys."""
-    monkeypatch.setattr(key_runs, "UNSORTED_MAX", key_runs.RUN)
-    d.update({"flags/a": 1} | {f"users/{number}": 1 for number in range(2 * key_runs.RUN)})
-    node = copy_of(d)
-
-    def find() -> list[Item] | None:
-        return node.machine.key_runs.within(KeyRange("flags/"), 10, node.machine.next_position)
-
-    wait_until(lambda: node.call_and_wait(find) == [node.machine.items["flags/a"]], "the keys are sorted")
 
 
 _many_keys = st.sampled_from(["a1", "a2", "a3", "a4", "a5", "b", 1])
@@ -447,8 +426,7 @@ def test_listing_a_large_sub_dict_does_not_wait_for_another_thread(monkeypatch: 
 
 
 def test_an_index_that_is_built_while_a_hidden_key_returns_has_that_key() -> None:
-    """The key was hidden for a `Tick` that was lost with its leader. Transactions check their ranges with the index, so
-    this member would otherwise refuse one that the others commit."""
+    """The key was hidden for a `Tick` that was lost with its leader."""
     for line in itertools.count():
         machine = machine_after(cmd.Expiring(put("a", 1), 10, None))
         assert machine.hide_expired(10)
@@ -456,3 +434,58 @@ def test_an_index_that_is_built_while_a_hidden_key_returns_has_that_key() -> Non
         if not interrupt_at_line(line, keep_the_key, partial(key_ranges.count_keys, machine, "a")):
             break
         assert indexed(machine) == (["a"], [])
+
+
+def _index_of(machine: StateMachine) -> KeyIndex:
+    machine.key_index = KeyIndex()
+    machine.key_index.fill(machine.copy())
+    return machine.key_index
+
+
+def test_an_index_that_is_not_filled_gives_no_answer() -> None:
+    """So a reader that has waited behind an interrupted one tries again, instead of missing keys."""
+    assert KeyIndex().count("") is None
+
+
+def test_the_keys_that_contain_a_text_follow_later_changes() -> None:
+    """An earlier answer stays as it was."""
+    machine = machine_after(put("a.x", 0), put("b", 0))
+    index = _index_of(machine)
+    before = index.containing(".x")
+    perform(machine, cmd.Delete(encode_key("a.x")), put("c.x", 0), put("d", 0))
+    assert (before, index.containing(".x")) == (["a.x"], ["c.x"])
+
+
+def test_each_stream_has_its_own_count() -> None:
+    """An entry of a stream that was never counted leaves the count of a large one unchanged."""
+    machine = _with_entries(key_index.MANY_KEYS + 1)
+    before = count_entries(machine, "s")
+    perform(machine, put(key_of("t", 1), 0))
+    assert (count_entries(machine, "s"), count_entries(machine, "t")) == (before, 1)
+
+
+def test_a_hidden_key_returns_to_its_place_in_a_large_sub_dict(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is the oldest key again, although the index has learnt of it last."""
+    monkeypatch.setattr(key_index, "MANY_KEYS", 1)
+    machine = machine_after(cmd.Expiring(put("a3", 0), 10, None), put("a1", 0), put("a2", 0))
+    assert machine.hide_expired(10)
+    assert [*items_under(machine, "a")] == ["1", "2"]
+    perform(machine, cmd.Expire(encode_key("a3"), None))
+    assert [*items_under(machine, "a")] == ["3", "1", "2"]
+
+
+def test_a_sub_dict_that_is_cleared_during_a_read_has_no_ends() -> None:
+    """The map can be ahead of the index."""
+    assert _index_of(_with_entries(key_index.MANY_KEYS + 1)).ends("s", {}) is None
+
+
+def test_the_insertion_orders_do_not_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only those of the last prefixes are kept, and only until most of their keys have been replaced."""
+    monkeypatch.setattr(key_index, "MANY_KEYS", 1)
+    monkeypatch.setattr(key_index, "ORDERS_MAX", 2)
+    machine = machine_after(*(put(prefix + digit, 0) for prefix in "abc" for digit in "12"))
+    index = _index_of(machine)
+    for prefix in "abc":
+        items_under(machine, prefix)
+    perform(machine, put("c3", 0), *[cmd.Delete(encode_key("b1")), put("b1", 0)] * 3)
+    assert index.count("") == 7 and [*index._orders] == ["c"]
