@@ -198,6 +198,7 @@ class _Connection:
     def __init__(self, disk: CheckedDisk, inner: sqlite3.Connection) -> None:
         self._disk = disk
         self._inner = inner
+        self.set_progress_handler = inner.set_progress_handler
         self._writes: list[Write] = []
         inner.create_function("simulator_put", 4, lambda *row: self._writes.append(Row(*row)))
         inner.create_function("simulator_delete", 1, lambda index: self._writes.append(index))
