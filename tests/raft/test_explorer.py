@@ -37,6 +37,7 @@ def test_no_order_breaks_a_guarantee(case):
         ("refuse-what-does-not-follow", "diverged", "different commits"),
         ("delete-only-from-a-conflict", "resend", "miscount"),
         ("commit-only-what-was-verified", "snapshot", "different commits"),
+        ("commit-only-what-was-verified", "busy-diverged", "different commits"),
         ("commit-by-counting-own-term-only", "figure-8", "lost write"),
         ("refuse-old-snapshots", "snapshot", "lost write"),
         ("read-after-an-entry-of-the-own-term", "two-to-one", "stale read"),

@@ -74,7 +74,8 @@ def show(result: Result, lines: int) -> str:
             f"seed {result.seed} on {result.nodes} nodes: {result.violation}",
             f"again: python -m tests.simulator --start {result.seed} --seeds 1 --nodes {result.nodes} "
             f"--{'' if result.changing else 'no-'}changing --{'' if result.aimed else 'no-'}aimed "
-            f"--seconds {result.seconds:g}{' --connected' if result.connected else ''}",
+            f"--seconds {result.seconds:g}{' --connected' if result.connected else ''}"
+            f"{' --busy' if result.busy else ''}",
         ]
     )
 
@@ -129,6 +130,7 @@ def main(arguments: list[str] | None = None) -> int:
         "--aimed", action=argparse.BooleanOptionalAction, help="aim faults at events, or not; by default in odd seeds"
     )
     parser.add_argument("--connected", action="store_true", help="put the clients in connected processes")
+    parser.add_argument("--busy", action="store_true", help="let some entries take long to apply")
     parser.add_argument("--seconds", type=float, default=60.0, help="simulated seconds a seed")
     parser.add_argument("--jobs", type=int, default=2, help="processes")
     parser.add_argument("--budget", type=float, help="stop after so many seconds of real time")
@@ -148,6 +150,7 @@ def main(arguments: list[str] | None = None) -> int:
     settings = {
         "nodes": options.nodes, "changing": options.changing, "seconds": options.seconds, "without": options.without,
         "keep_trace": None if options.whole_trace else 400, "connected": options.connected, "aimed": options.aimed,
+        "busy": options.busy,
     }  # fmt: skip
     for result in run_seeds(range(options.start, options.start + options.seeds), options.jobs, **settings):
         results.append(result)

@@ -29,7 +29,7 @@ The cost of each check is proportional to what has changed.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from typing_extensions import override
@@ -47,7 +47,7 @@ from replidict.messages.peer_messages import (
 )
 from replidict.storage import schema
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine, Observer
+from replidict.testing.simulator.machine import Machine, Observer, nothing
 from tests.simulator.check_autopilot import AutopilotChecks
 from tests.simulator.check_coordination import CoordinationChecks
 from tests.simulator.check_elections import ElectionChecks
@@ -93,6 +93,7 @@ class Checker(Observer):
         self.autopilot = AutopilotChecks(cluster)
         self._views: dict[str, _View] = {}
         self.snapshots_installed = 0
+        self.before_apply: Callable[[Machine, int], object] = nothing
 
     @override
     def cluster_created(self, identities: Mapping[str, str]) -> None:
@@ -144,6 +145,7 @@ class Checker(Observer):
 
         def applied(index: int, command: bytes) -> Outcome:
             self.knows_committed(machine)  # must be done before the log is compacted
+            self.before_apply(machine, index)
             self.levels.applied(machine, index, command)
             outcome = apply(index, command)
             self.states.applied(machine, index, command, outcome)

@@ -25,6 +25,7 @@ from tests.simulator.clients import Client, History, Workload, complete_history
 from tests.simulator.connected_users import ConnectedPrograms
 from tests.simulator.coordinators import Coordinator, nothing_is_left
 from tests.simulator.healing import compare, heal
+from tests.simulator.long_entries import LongEntries
 from tests.simulator.operators import Operator
 from tests.simulator.upgrades import Upgrades
 from tests.simulator.watchers import Watchers
@@ -41,6 +42,7 @@ class Result:
     seconds: float
     connected: bool = False
     aimed: bool = False
+    busy: bool = False
     violation: Violation | None = None
     digest: str = ""
     trace: list[str] = field(default_factory=list)
@@ -114,6 +116,7 @@ def simulate(
     changing: bool | None = None,
     connected: bool = False,
     aimed: bool | None = False,
+    busy: bool = False,
     seconds: float = 60.0,
     kinds: list[str] | None = None,
     keep_trace: int | None = 400,
@@ -121,7 +124,8 @@ def simulate(
 ) -> Result:
     """Run one seed. `changing` says whether the members change. With `connected`, the clients are in connected
     processes, and all nodes run this release. With `aimed`, faults are also aimed at events; None does that for odd
-    seeds. Violations and unexpected errors are returned in the result, not raised."""
+    seeds. With `busy`, some entries take long to apply. Violations and unexpected errors are returned in the result,
+    not raised."""
     began = time.process_time()
     rng = random.Random(f"seed {seed}")
     drawn = rng.random() < 0.5
@@ -135,7 +139,7 @@ def simulate(
     if aimed:
         options = with_frequent_snapshots(options)
         constants += LIMITS
-    result = Result(seed, nodes, changing, seconds, connected, aimed)
+    result = Result(seed, nodes, changing, seconds, connected, aimed, busy)
     with (
         limits.patched_limits(constants),
         mutants.without(without),
@@ -151,6 +155,9 @@ def simulate(
             changes=operator.kinds if changing else None,
         )  # fmt: skip
         nemeses = [nemesis, AimedFaults(cluster, random.Random(f"seed {seed} aims"))] if aimed else [nemesis]
+        long_entries = LongEntries(random.Random(f"seed {seed} long entries"), until=seconds)
+        if busy:
+            cluster.checker.before_apply = long_entries.before_apply
         cluster.trace.note("seed", str(seed), f"{options} {workload} {nemesis.kinds} every {nemesis.interval}")
         cluster.trace.note("seed", "limits", {name: value for _, name, value in constants})
         history = History()
@@ -163,7 +170,7 @@ def simulate(
         result.digest = cluster.trace.digest()
         if result.violation is not None or keep_trace is None:
             result.trace = cluster.trace.lines()
-        result.faults = sum((each.counts for each in nemeses), Counter())
+        result.faults = sum((each.counts for each in nemeses), long_entries.counts)
         told = history.told
         result.counts = Counter(
             **cluster.counters, messages=cluster.network.messages, cuts=cluster.network.cuts, writes=told.done,

@@ -44,6 +44,8 @@ class Case:
     """If set, only these nodes exchange messages during the search."""
     leases: bool = False
     one_entry_per_message: bool = False
+    long_entries: bool = False
+    """Whether a node sends its signs of life while it applies an entry. A leader's include its commit index."""
 
     @property
     def names(self) -> str:
@@ -61,6 +63,7 @@ class Case:
 ONE = Case("a is the only member.", voters="a", spares="b")
 TWO = Case("a leads b.", voters="ab")
 THREE = Case("a leads b and c.")
+FIVE = Case("a leads four other voters.", voters="abcde")
 
 WRITING = Case("a has sent entry 2 to b and c.", "write a")
 RIVALS = Case("The leader a has restarted, and b and c ask for pre-votes.", "crash a; run; timeout b; timeout c")
@@ -139,6 +142,8 @@ QUICK_CASES = {
     "late-answer": LATE_ANSWER.then("write a", among="abc"),
     "old-answer": OLD_ANSWER.then("transfer c a", among="acd"),
     "figure-8": FIGURE_8.then("heartbeat a", one_entry_per_message=True),
+    "busy": FIVE.then("write, write", among="abc", long_entries=True),
+    "busy-diverged": DIVERGED.then("write c", one_entry_per_message=True, long_entries=True),
     "rivals": RIVALS.then("powercut a"),
     "repeated-vote": OUTVOTED.then("duplicate, powercut", among="ab"),
     "deposed": THREE.then("timeout b, read"),
@@ -165,6 +170,11 @@ DEEP_CASES = {
     "unsynced-removal": THREE.then("remove a b, powercut a, timeout b"),
     "snapshot-transfer": COMPACTED.then("transfer b c"),
     "snapshot-powercut": COMPACTED.then("remove b c, heartbeat b, powercut a", among="ab"),
+    "busy-deposed": WRITING.then("timeout b", long_entries=True),
+    "busy-figure-8": FIGURE_8.then("heartbeat a", one_entry_per_message=True, long_entries=True),
+    "busy-snapshot": COMPACTED.then("write b", long_entries=True),
+    "busy-removal": THREE.then("remove a, powercut a", long_entries=True),
+    "busy-lease": TWO.then("write, transfer, read", leases=True, long_entries=True),
     "wiped": WIPED.then("remove a c, add, timeout b"),
     "read-write": THREE.then("write a, timeout b, read"),
     "read-restart": READING.then("read, crash b, duplicate", among="ab"),

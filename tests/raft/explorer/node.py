@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from math import inf
 from typing import NamedTuple
@@ -14,6 +15,7 @@ from replidict.messages import peer_messages as msg
 from replidict.options import Options
 from replidict.raft.configurations import MemberSet
 from replidict.raft.engine import Engine
+from replidict.raft.keep_alive import KeepAlive
 from replidict.storage import schema
 from replidict.testing.simulator.loop import Violation
 from tests.raft.explorer.stand_ins import INERT, Disk, File, Job, Store
@@ -56,11 +58,16 @@ class Machine:
 
     level = 1
     has_many_changes = False
-    apply = INERT
     restore = INERT
     digest = INERT
     digest_is_slow = INERT
     divergence_from = INERT
+
+    def __init__(self, while_applying: Callable[[], None]) -> None:
+        self._while_applying = while_applying
+
+    def apply(self, index, command):
+        self._while_applying()
 
     def take_changes(self):
         return INERT
@@ -94,6 +101,8 @@ class Transport(Recorder):
 
 class Node:
     """A node, which has no disk and doesn't run until it joins. The same events always lead to the same state."""
+
+    has_long_entries = False
 
     def __init__(self, name: str, options: Options) -> None:
         self.name = name
@@ -134,8 +143,9 @@ class Node:
 
     def _start(self, disk: Disk) -> None:
         self.store = Store(disk, self._before_sync)
+        machine = Machine(self._while_applying)
         self.engine = Engine(
-            listener=Listener(), store=self.store, machine=Machine(), transport=lambda *unused: self.transport,
+            listener=Listener(), store=self.store, machine=machine, transport=lambda *unused: self.transport,
             options=self.options, clock=lambda: self.now, rng=self, background=self, snapshot_directory=File(),
             stamp=lambda command, term: command, before_applying=INERT, leader_priority=1, voter_count=None,
             voter=True, zone="", node_id_at=None, wall_clock=INERT,
@@ -157,6 +167,13 @@ class Node:
         job = Job(function(*arguments))
         self.jobs.append(job)
         return job
+
+    def _while_applying(self) -> None:
+        """Send a sign of life. The clock stands still, so this takes a new `KeepAlive`, for which one is always due."""
+        if self.has_long_entries:
+            engine = self.engine
+            keep_alive = KeepAlive(engine.state, engine.outbox, engine.elections)
+            keep_alive()
 
     def _before_sync(self) -> None:
         if self.awaits_power_cut:

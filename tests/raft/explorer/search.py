@@ -18,7 +18,7 @@ from replidict.testing.simulator.loop import Violation
 from tests.raft.explorer.cases import Case
 from tests.raft.explorer.invariants import check_nodes
 from tests.raft.explorer.moves import Actions, action_moves, all_moves, arrivals, free_moves
-from tests.raft.explorer.node import HEARTBEAT, TIMEOUT, Event
+from tests.raft.explorer.node import HEARTBEAT, TIMEOUT, Event, Node
 from tests.raft.explorer.stand_ins import install_stand_ins
 from tests.raft.explorer.words import describe
 from tests.raft.explorer.world import Move, World
@@ -61,6 +61,7 @@ def _surroundings(case: Case) -> Iterator[None]:
     try:
         with pytest.MonkeyPatch.context() as patch:
             install_stand_ins(patch)
+            patch.setattr(Node, "has_long_entries", case.long_entries)
             if case.one_entry_per_message:
                 patch.setattr(replication, "MESSAGE_BYTES", 1)
             yield

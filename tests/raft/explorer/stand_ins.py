@@ -149,7 +149,10 @@ class Store:
     def file(self) -> SimpleNamespace:
         """The database. Its `uri` is what `create_snapshot` gets."""
         file_format = SimpleNamespace(level=1)
-        return SimpleNamespace(name="disk", uri=self, used_bytes=lambda: 0, broken=StorageError, format=file_format)
+        space = SimpleNamespace(room=None)
+        return SimpleNamespace(
+            name="disk", uri=self, used_bytes=lambda: 0, broken=StorageError, format=file_format, space=space
+        )
 
     @property
     def applied(self) -> schema.LogStart:
