@@ -31,6 +31,7 @@ from replidict.fsm.key_map import MakeItem
 from replidict.fsm.loaded_state import LoadedState, ReplacedState
 from replidict.fsm.outcomes import Item
 from replidict.runtime.fork_hooks import pause_for_fork
+from replidict.runtime.gil_monitor import own_work
 from replidict.runtime.progress import Progress, no_progress, reported
 from replidict.storage import atomic_files, disk_space, schema
 from replidict.storage.atomic_files import connected, remove
@@ -170,8 +171,10 @@ def _abortable(db: sqlite3.Connection, check_abort: AbortCheck, steps: int) -> I
     """Call `check_abort` regularly while SQLite works in this block. If `check_abort` raises an exception, SQLite is
     interrupted, and the block raises that exception."""
     raised: list[BaseException] = []
+    count_own_work = own_work()
 
     def handler() -> bool:
+        count_own_work()
         pause_for_fork()
         try:
             check_abort()
@@ -266,18 +269,30 @@ def check_rows(
 ) -> None:
     """Check all rows of the state in a snapshot or a node's file, and compare the state with `applied`. Raises `Damage`
     if something is wrong, or `sqlite3.Error` if SQLite can't read the file."""
+    total = applied.rows + (applied.system_rows or 0)
+    count_own_work = own_work()
+
+    def pause() -> None:
+        count_own_work()
+        check_abort()
+        pause_for_fork()
+        time.sleep(PAUSE)
+
     keys = 0
+    system_rows = 0
     hash_sum = 0
     journal = read_journal(db)
-    for keys, row in enumerate(reported(key_rows(db, journal), applied.rows, progress), 1):
+    for keys, row in enumerate(reported(key_rows(db, journal), total, progress), 1):
         if applied.digest:
             hash_sum += digest.hash_keys([row])
         if keys % CHECK_ROWS == 0:
-            check_abort()
-            pause_for_fork()
-            time.sleep(PAUSE)
+            pause()
     sessions = [digest.session_hash(*row) for row in session_rows(db)]
-    system_rows = [digest.system_row_hash(*row) for row in read_system_rows(db, journal)]
-    hash_sum += sum(sessions) + sum(system_rows)
+    hash_sum += sum(sessions)
+    for system_rows, (name, data) in enumerate(read_system_rows(db, journal), 1):
+        hash_sum += digest.system_row_hash(name, data)
+        if system_rows % CHECK_ROWS == 0:
+            progress((keys + system_rows) / max(total, keys + system_rows))
+            pause()
     actual_digest = digest.digest_of(hash_sum, applied.revision, applied.next_position)
-    compare(applied, keys, len(sessions), len(system_rows), actual_digest)
+    compare(applied, keys, len(sessions), system_rows, actual_digest)
