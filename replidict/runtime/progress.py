@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeAlias, TypeVar
 
+from replidict.runtime.threads import clock
+
 T = TypeVar("T")
 
 Progress: TypeAlias = Callable[[float], None]
@@ -12,9 +14,32 @@ Progress: TypeAlias = Callable[[float], None]
 
 REPORT_EVERY = 4096
 
+LONG = 5.0
+"""A task shows its progress once it has taken this many seconds."""
+
+LOG_EVERY = 10.0
+"""The seconds between two lines about the same task."""
+
 
 def no_progress(done: float) -> None:
     """The default `Progress`."""
+
+
+def logged(task: str, log: Callable[[str], None]) -> Progress:
+    """Return a `Progress` that logs a line now and then, if the task that begins now turns out to be long. A task that
+    doesn't know how much is done reports 0."""
+    began = clock()
+    log_at = began + LONG
+
+    def progress(done: float) -> None:
+        nonlocal log_at
+        now = clock()
+        if now >= log_at:
+            log_at = now + LOG_EVERY
+            state = f"{done:.0%} done" if done else "still in progress"
+            log(f"{task}: {state} after {now - began:.0f} s")
+
+    return progress
 
 
 def share_of(progress: Progress, start: float, end: float) -> Progress:

@@ -576,7 +576,7 @@ def test_a_backup_without_a_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     """Without a leader, `backup` warns that the newest writes may be missing, even if the node disconnects the command
     while that is checking the file."""
 
-    def check_slowly(path: Path) -> Snapshot:
+    def check_slowly(path: Path, progress) -> Snapshot:
         wait_until(lambda: not wire_of(node).clients._clients, "the node has disconnected the idle client")
         return check(path)
 
