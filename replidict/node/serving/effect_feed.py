@@ -396,6 +396,8 @@ class EffectFeed(Feed):
             work += size
         if self._update is None and self._needs_update and self._has_room():
             self._update = self._begin_update()
+            if self._gatherings:
+                self._send([])  # so that a process without a copy waits for as long as the search takes
         if self._update is not None and self._has_room():
             self._update, size = self._send_chunk(self._update)
             work += size

@@ -1,0 +1,81 @@
+"""Long work shows its progress, and short work shows nothing."""
+
+import logging
+from dataclasses import replace
+from itertools import count
+
+import pytest
+from click.testing import CliRunner
+
+from replidict import ReplicatedDict
+from replidict.cli import output
+from replidict.cli.main import main
+from replidict.raft import install_snapshot
+from replidict.runtime import progress
+from tests.support.clusters import QUICK, free_addresses, wait_until
+from tests.support.internals import copy_of
+
+
+@pytest.fixture
+def slow_down(monkeypatch, caplog):
+    """A function after which each piece of work seems to take ten seconds."""
+    caplog.set_level(logging.INFO, "replidict")
+    monkeypatch.setattr(progress, "REPORT_EVERY", 100)
+
+    def patch():
+        for module in (progress, output):
+            monkeypatch.setattr(module, "clock", count(step=10).__next__)
+
+    return patch
+
+
+@pytest.fixture
+def node(tmp_path):
+    """A node with some keys, which keeps few log entries."""
+    options = replace(QUICK, log_retain=1)
+    with ReplicatedDict(tmp_path / "d", address=free_addresses(1)[0], options=options) as node:
+        node.update(dict.fromkeys(range(512), 1))
+        yield node
+
+
+def test_a_line_after_five_seconds_and_then_every_ten(monkeypatch):
+    """However often a task reports, it logs only a few lines."""
+    monkeypatch.setattr(progress, "clock", count().__next__)
+    lines = []
+    report = progress.logged("loading", lines.append)
+    for second in range(1, 20):
+        report(0 if second < 10 else second / 20)
+    assert lines == ["loading: still in progress after 5 s", "loading: 75% done after 15 s"]
+
+
+def test_connecting_and_backing_up_log_their_progress(node, slow_down, caplog, tmp_path):
+    """Both the program and the node say what they are doing."""
+    slow_down()
+    with ReplicatedDict.connect(node.status().address) as d:
+        d.backup(tmp_path / "backup")
+    tasks = "copying the dict", "making a backup", "downloading a backup: still in progress", "checking its backup"
+    wait_until(lambda: all(task in caplog.text for task in tasks), "all tasks are logged")
+
+
+@pytest.mark.slow
+def test_joining_logs_its_progress(node, slow_down, caplog, tmp_path, monkeypatch):
+    """A new member says how much of the snapshot it has received, and then loaded."""
+    monkeypatch.setattr(install_snapshot, "CHUNK_BYTES", 4096)
+    wait_until(lambda: node.increment("n") and copy_of(node).store.log.start.index, "the log is cut")
+    slow_down()
+    with ReplicatedDict(tmp_path / "new", address=free_addresses(1)[0], join=node.status().address, options=QUICK):
+        wait_until(lambda: "loading the leader's snapshot" in caplog.text, "loading is logged")
+    assert "receiving the leader's snapshot" in caplog.text
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_inspect_shows_only_a_long_check(node, slow_down, tmp_path, monkeypatch, is_terminal):
+    """The progress goes to standard error, and the result stays the same."""
+    monkeypatch.setattr(output, "is_terminal", lambda stream: is_terminal)
+    monkeypatch.setattr("click._termui_impl.isatty", lambda stream: is_terminal)
+    arguments = ["inspect", "--json", str(node.backup(tmp_path / "backup").path)]
+    short = CliRunner().invoke(main, arguments)
+    slow_down()
+    long = CliRunner().invoke(main, arguments)
+    assert (short.stderr, short.stdout) == ("", long.stdout)
+    assert ("Checking (20 s)  [#" if is_terminal else "% done after 20 s") in long.stderr
