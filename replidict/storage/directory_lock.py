@@ -12,6 +12,8 @@ Rules:
 4. To find out whether a node runs, a reader locks the file for a moment. A node that is starting waits for that.
 5. The file is empty, except while a command's provisional node holds the lock. So a program can tell that the node will
    give way, even while that is still loading its data and can't be asked.
+6. While a node process makes progress in loading, it keeps updating the file's modification time. It sets the access
+   time to when it began.
 """
 
 from __future__ import annotations
@@ -37,6 +39,9 @@ LOCK_ADVICE = f"Never remove `{NAME}`: it is not stale, the system releases it w
 
 READER_PAUSES = (0.001, 0.01, 0.05, 0.2)
 """How long a node waits before each further attempt to lock the file, in seconds. `is_locked` may be holding it."""
+
+LOADS_MAX = 3
+"""For how many node processes in a row a `LoadWatch` reports progress. Each of them may be killed while it loads."""
 
 
 def is_locked(directory: Path) -> bool:
@@ -76,6 +81,27 @@ def is_provisional(directory: Path) -> bool:
         return (directory / NAME).stat().st_size > 0
     except OSError:
         return False
+
+
+class LoadWatch:
+    """Observes the node process that is loading a directory, if there is one (rule 6)."""
+
+    def __init__(self, directory: Path) -> None:
+        self._file = directory / NAME
+        self._touched_at: float | None = None
+        self._starts: set[float] = set()
+
+    def has_advanced(self) -> bool:
+        """Whether it has made progress since the last call."""
+        try:
+            status = self._file.stat()
+        except OSError:
+            return False
+        was_touched = self._touched_at not in (None, status.st_mtime)
+        self._touched_at = status.st_mtime
+        if was_touched:
+            self._starts.add(status.st_atime)
+        return was_touched and len(self._starts) <= LOADS_MAX
 
 
 def in_use(directory: Path) -> InUseError:

@@ -25,7 +25,7 @@ from replidict.runtime.threads import clock
 from replidict.security import TLS, Security
 from replidict.signals import ignoring
 from replidict.storage.directory import Directory, InUseError, absolute
-from replidict.storage.directory_lock import is_provisional
+from replidict.storage.directory_lock import LoadWatch, is_provisional
 from replidict.transport import loopback, unix
 from replidict.transport.framing import frame
 
@@ -79,11 +79,12 @@ def locked(path: str | os.PathLike[str]) -> Directory:
 
 def taken_over(path: str | os.PathLike[str], seconds: float = GIVE_WAY_WITHIN) -> Directory:
     """Lock a directory within this many seconds. If a node process holds the lock, ask it to hand the lock over. It
-    does so even if programs are using the dict.
+    does so even if programs are using the dict. The time that it spends loading doesn't count.
 
     Raises `StorageError` if the directory can't be locked.
     """
     deadline = clock() + seconds
+    load = LoadWatch(absolute(path))
     while True:
         try:
             return Directory(path)
@@ -93,6 +94,8 @@ def taken_over(path: str | os.PathLike[str], seconds: float = GIVE_WAY_WITHIN) -
                 directory = Directory(path, descriptors)
                 directory.lock.set_provisional(False)
                 return directory
+            if load.has_advanced():
+                deadline = clock() + seconds
             if reply or clock() >= deadline:
                 raise
             time.sleep(PAUSE)  # the node process may be starting or stopping

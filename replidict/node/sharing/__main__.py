@@ -10,8 +10,14 @@ here that runs it, as `tools/shims` does for the path of 0.8.0.
 import os
 import socket
 import sys
+import time
+from contextlib import suppress
 from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
+from threading import Thread
+
+WORK = 0.05
+"""How much CPU time counts as progress in opening the node, in seconds."""
 
 
 def _daemonize() -> None:
@@ -26,14 +32,29 @@ def _daemonize() -> None:
         os._exit(0)
 
 
+def _show_progress(channel: socket.socket, lock_file: int) -> None:
+    """Touch the lock file for as long as this process works on opening the node (see `directory_lock.LoadWatch`)."""
+    began = time.time()
+    cpu_time_shown = -WORK
+    with suppress(OSError):
+        while channel.fileno() >= 0:  # it is detached once the node is open
+            cpu_time = time.process_time() - time.thread_time()
+            if cpu_time >= cpu_time_shown + WORK:
+                cpu_time_shown = cpu_time
+                os.utime(lock_file, (began, time.time()))
+            time.sleep(WORK)
+
+
 def _receive() -> tuple[socket.socket, list[int], list[str]]:
     """Return the socket to the program, the descriptors of the directory's lock, and the folders to import from. The
-    first folder is the package itself."""
+    first folder is the package itself. From now on, this process shows its progress."""
     if sys.platform == "win32":
         raise NotImplementedError
     channel = socket.socket(fileno=0)
     channel.setblocking(True)  # it is non-blocking if the program has a default timeout for sockets, or uses gevent
     size, lock, *_ = socket.recv_fds(channel, 4, 2)
+    with suppress(RuntimeError):  # no thread can be started, which opening the node will report
+        Thread(target=_show_progress, args=(channel, lock[-1]), daemon=True).start()
     return channel, lock, os.fsdecode(channel.recv(int.from_bytes(size, "big"), socket.MSG_WAITALL)).split("\0")
 
 

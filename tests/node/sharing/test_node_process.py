@@ -11,7 +11,8 @@ import sys
 import threading
 import time
 import zipfile
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -57,6 +58,51 @@ def begin_with(tmp_path_factory, monkeypatch):
         monkeypatch.setattr(launcher, "_SCRIPT", folder)
 
     return patch
+
+
+COMPUTE = "while not os.path.exists(sys.argv[-1] + '.go'): sum(range(100_000)); time.sleep(0.001)"
+HANG = "while not os.path.exists(sys.argv[-1] + '.go'): time.sleep(0.1)"
+
+
+@contextmanager
+def being_started(path):
+    """Have another thread start the node process. Yields a function that ends `COMPUTE` or `HANG` there."""
+    finish = path.with_suffix(".go").touch
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(open_shared, path)
+        try:
+            wait_until(lambda: node_processes(path), "the node process runs")
+            yield finish
+        finally:
+            finish()
+            first.result().close()
+
+
+def test_every_program_waits_while_the_node_loads(tmp_path, begin_with, monkeypatch):
+    """A program waits beyond its timeout for a node process that another one has started, while that is at work."""
+    begin_with(COMPUTE)
+    monkeypatch.setattr(attached_runner, "GRACE", 1.0)
+    with ThreadPoolExecutor(1) as pool, being_started(tmp_path / "d") as finish:
+        second = pool.submit(open_shared, tmp_path / "d", timeout=1.5)
+        assert not wait([second], 2.5).done
+        finish()
+        second.result().close()
+
+
+def test_a_node_process_that_hangs_is_not_awaited(tmp_path, begin_with, monkeypatch):
+    """If the node process lives, but does no work, the other programs give up."""
+    begin_with(HANG)
+    monkeypatch.setattr(attached_runner, "GRACE", 0.3)
+    with being_started(tmp_path / "d"), pytest.raises(ReplidictError, match="no program could attach"):
+        open_shared(tmp_path / "d", timeout=0.3)
+
+
+def test_node_processes_that_keep_dying_are_not_awaited(tmp_path, begin_with, monkeypatch):
+    """Opening fails if each node process is killed after some progress, as for lack of memory."""
+    begin_with("time.sleep(0.1); os._exit(1)")
+    monkeypatch.setattr(attached_runner, "GRACE", 0.5)
+    with pytest.raises(ReplidictError):
+        open_shared(tmp_path / "d", timeout=0.5)
 
 
 def test_many_start_one(tmp_path: Path) -> None:
