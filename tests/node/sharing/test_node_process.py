@@ -60,8 +60,8 @@ def begin_with(tmp_path_factory, monkeypatch):
     return patch
 
 
-COMPUTE = "while not os.path.exists(sys.argv[-1] + '.go'): sum(range(100_000)); time.sleep(0.001)"
-HANG = "while not os.path.exists(sys.argv[-1] + '.go'): time.sleep(0.1)"
+COMPUTE = "import time\nwhile not os.path.exists(sys.argv[-1] + '.go'): sum(range(100_000)); time.sleep(0.001)"
+HANG = "import time\nwhile not os.path.exists(sys.argv[-1] + '.go'): time.sleep(0.1)"
 
 
 @contextmanager
@@ -99,7 +99,7 @@ def test_a_node_process_that_hangs_is_not_awaited(tmp_path, begin_with, monkeypa
 
 def test_node_processes_that_keep_dying_are_not_awaited(tmp_path, begin_with, monkeypatch):
     """Opening fails if each node process is killed after some progress, as for lack of memory."""
-    begin_with("time.sleep(0.1); os._exit(1)")
+    begin_with("import time; time.sleep(0.1); os._exit(1)")
     monkeypatch.setattr(attached_runner, "GRACE", 0.5)
     with pytest.raises(ReplidictError):
         open_shared(tmp_path / "d", timeout=0.5)
