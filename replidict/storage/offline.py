@@ -31,6 +31,7 @@ from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.messages.member_names import without_id
 from replidict.messages.peer_messages import Entry
 from replidict.runtime.operating_system import sqlite_uri
+from replidict.runtime.progress import Progress, no_progress
 from replidict.storage import directory, schema
 from replidict.storage.damage import FAILURES, damaged, is_io_error, is_unreadable
 from replidict.storage.database import check_format, check_inside, check_log, check_outside, is_unsynced
@@ -158,7 +159,7 @@ def check_is_node(path: Path) -> None:
         raise StorageError(f"{path} contains no node: it has no file {FILE_NAME}")
 
 
-def inspect(path: Path, last: int = 0) -> Inspected:
+def inspect(path: Path, last: int = 0, progress: Progress = no_progress) -> Inspected:
     """Read the disk of a stopped node. `last` is the number of entries to return from the end of the log.
 
     The caller must hold the directory's lock. Raises `StorageError` if nothing can be read, a newer release wrote
@@ -179,7 +180,7 @@ def inspect(path: Path, last: int = 0) -> Inspected:
             committed = max(log.committed, metadata["applied"].index)
             committed_members, uncommitted_members = _configurations(db, metadata["members"], committed)
             level = _level(db, committed)
-            state = _state(db, file, mark, log.last_index, damage)
+            state = _state(db, file, mark, log.last_index, damage, progress)
             damage = state.damage
 
             # A node that has stopped itself leaves a note: either it was refused as a copy, or its data is wrong.
@@ -313,7 +314,12 @@ class _StateFacts(NamedTuple):
 
 
 def _state(
-    db: sqlite3.Connection, file: Path, mark: HighWaterMark | None, last_index: int, damage: str | None
+    db: sqlite3.Connection,
+    file: Path,
+    mark: HighWaterMark | None,
+    last_index: int,
+    damage: str | None,
+    progress: Progress,
 ) -> _StateFacts:
     """Load the state as a starting node would, which checks all its rows, and then apply the rest of the log. Nothing
     is loaded if `damage` has been found already."""
@@ -323,7 +329,7 @@ def _state(
         try:
             with _unwrapping_errors():
                 store = _checked_store(db, file, mark)
-                store.load_into(machine)
+                store.load_into(machine, progress)
             needless_damage = store.needless_damage and f"{file}: damaged: {store.needless_damage}"
         except StorageError as error:
             damage = str(error)

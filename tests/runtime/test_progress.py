@@ -79,3 +79,13 @@ def test_inspect_shows_only_a_long_check(node, slow_down, tmp_path, monkeypatch,
     long = CliRunner().invoke(main, arguments)
     assert (short.stderr, short.stdout) == ("", long.stdout)
     assert ("Checking (20 s)  [#" if is_terminal else "% done after 20 s") in long.stderr
+
+
+def test_loading_a_directory_shows_its_progress(node, slow_down, tmp_path, caplog):
+    """`inspect` prints it, and a node that starts logs it."""
+    address = node.status().address
+    node.close()
+    slow_down()
+    assert "% done after" in CliRunner().invoke(main, ["inspect", str(tmp_path / "d")]).stderr
+    ReplicatedDict(tmp_path / "d", address=address, options=QUICK).close()
+    assert "loading the dict: 19% done" in caplog.text

@@ -15,10 +15,12 @@ import os
 import re
 import struct
 from collections.abc import Collection
+from functools import partial
 from pathlib import Path
 
 from replidict.errors import StorageError
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.progress import Progress, no_progress
 from replidict.storage import schema, snapshot
 from replidict.storage.archive.files import SegmentFile, SnapshotFile, format_time, listing, parse_time, read_segment
 from replidict.storage.archive.places import Folder
@@ -109,14 +111,14 @@ def check_file(
         snapshot.check(folder.path / file.name, check_abort)
 
 
-def damage_in_history(directory: Path) -> list[str]:
+def damage_in_history(directory: Path, progress: Progress = no_progress) -> list[str]:
     """Check the snapshots and segments of a stopped node, and describe the damaged ones. Raises `OSError`."""
     files: list[SnapshotFile | SegmentFile] = [file for file, _ in automatic_snapshots(directory)]
     files += listing(f"{HISTORY}/{name}" for name in Folder(directory / HISTORY).names()).segments
     messages = []
-    for file in files:
+    for checked, file in enumerate(files):
         try:
-            check_file(Folder(directory), file)
+            check_file(Folder(directory), file, partial(progress, checked / len(files)))
         except StorageError as error:
             messages.append(str(error))
     return messages
