@@ -266,3 +266,12 @@ def test_a_node_sends_heartbeats_while_it_adopts_many_entries(empty_at, heartbea
     perform(machine, update(key_of("s/", number) for number in range(1, 1001)))
     perform(machine, cmd.AdoptEntries("s/", False, empty_at))
     assert heartbeat.call_count >= 10
+
+
+def test_a_search_that_runs_out_of_memory_loses_no_keys():
+    """A node survives a failed read, and must then still agree with the other members."""
+    machine = machine_with("a/1", *USERS[:100])
+    perform(machine, having_read("a/", 1), update(USERS[100:]))
+    with mock.patch.object(key_runs, "sorted", create=True, side_effect=MemoryError), pytest.raises(MemoryError):
+        machine.few_under("a/")
+    assert apply_operation(machine, having_read("a/", 1)) == machine.revision
