@@ -337,12 +337,10 @@ def _copy_under(machine: StateMachine, prefix: str) -> FrozenView:
     """Copy the items whose keys begin with `prefix`. "" includes the keys that are not str."""
     settled_revision = machine.settled  # read it first, so that the copy includes at least this revision
     pairs = machine.copy().items()
-    items: dict[Hashable, Item]
-    if prefix:
-        items = {key: item for key, item in pairs if type(key) is str and key.startswith(prefix)}
-    else:
-        items = {canonical_key_of(key): item for key, item in pairs}
-    return FrozenView(items, plain=bool(prefix), revision=settled_revision)
+    if not prefix:
+        return FrozenView({canonical_key_of(key): item for key, item in pairs}, plain=False, revision=settled_revision)
+    items: dict[Hashable, Item] = {key: item for key, item in pairs if type(key) is str and key.startswith(prefix)}
+    return FrozenView(items, plain=True, revision=settled_revision)
 
 
 def _get_or_build_index(machine: StateMachine) -> KeyIndex | None:

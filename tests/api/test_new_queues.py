@@ -6,11 +6,13 @@ import pytest
 
 from replidict import NotCommitted
 from replidict.fsm import commands as cmd
-from replidict.fsm import state_machine
+from replidict.fsm import key_runs, state_machine
 from replidict.fsm.key_index import KeyIndex
+from replidict.fsm.key_range import KeyRange
 from replidict.fsm.queues import key_of
 from replidict.node.serving import chunks
 from tests.support.clusters import standing_still
+from tests.support.internals import copy_of
 
 
 @pytest.fixture
@@ -43,3 +45,14 @@ def test_the_first_put_times_out_if_the_node_is_busy(d):
     with standing_still(d), pytest.raises(NotCommitted, match="nothing was done"):
         d.queue("jobs/").put("lost", timeout=0.01)
     assert d.queue("jobs/").put("new") == 1
+
+
+def test_the_first_put_keeps_the_steps_of_a_new_copy_short(large_dict, monkeypatch):
+    """Sorting or scanning many keys in one step would make this write and others time out."""
+    copy = copy_of(large_dict)
+    large_dict.barrier()
+    monkeypatch.setattr(key_runs, "RUN", 10)
+    monkeypatch.setattr(key_runs, "STEPS_MAX", 2)
+    with mock.patch.object(KeyRange, "among", autospec=True, side_effect=KeyRange.among) as among:
+        assert large_dict.queue("jobs/").put("hello") == 1
+    assert not any(call.args[1] is copy.machine.items for call in among.call_args_list)
