@@ -23,7 +23,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from typing_extensions import override
 
-from replidict.fsm.key_index import INDEX_COST, MAX_QUEUED, Ends, KeyIndex
+from replidict.fsm.key_index import Ends, KeyIndex
 from replidict.fsm.key_map import FrozenPairs, FrozenView
 from replidict.fsm.key_range import KeyRange, range_after
 from replidict.fsm.outcomes import Item
@@ -42,9 +42,6 @@ TRIES = 3
 PAUSES = 50
 """The maximum number of times that a read pauses to let the thread that applies log entries finish an entry. There must
 be a limit, because the read may run in a finalizer that has interrupted that thread."""
-
-RARE_AFTER = MAX_QUEUED // 4
-"""A read is rare if this many keys were added since the last one. A new index would be dropped before it pays off."""
 
 _filling = threading.Lock()
 _filling_threads: set[int] = set()  # the id of the thread that holds `_filling`, if any
@@ -302,15 +299,7 @@ def _with_view(
     machine: StateMachine, prefix: str, read: Callable[[KeyIndex, FrozenView], Result | None], *, hide: bool = True
 ) -> Result:
     """Call `read` with the key index and a frozen view of the dict. `read` returns None to ask for another attempt.
-    After `TRIES` attempts, fall back to a copy of the keys that begin with `prefix`, with a temporary index. A rare
-    read of a few keys does so at once, instead of building a dropped index again."""
-    is_rare = machine.last_scan_at is not None and machine.next_position - machine.last_scan_at >= RARE_AFTER
-    machine.last_scan_at = machine.next_position
-    if is_rare and prefix and machine.key_index is None:
-        copied = _copy_under(machine, prefix)
-        if len(copied) <= len(machine.items) // INDEX_COST:
-            return _read_copy(copied, read)
-
+    After `TRIES` attempts, fall back to a copy of the keys that begin with `prefix`, with a temporary index."""
     for _ in range(TRIES):
         index = _get_or_build_index(machine)
         view = machine.frozen_view(hide=hide, if_small=True)
@@ -322,25 +311,21 @@ def _with_view(
                 return result
 
     # The keys keep changing, or the index is busy. So read from a private copy, which nothing can disturb.
-    return _read_copy(_copy_under(machine, prefix), read)
-
-
-def _read_copy(copied: FrozenView, read: Callable[[KeyIndex, FrozenView], Result | None]) -> Result:
+    settled_revision = machine.settled  # read it first, so that the copy includes at least this revision
+    copied_items = _copy_under(machine, prefix)
     index = KeyIndex()
-    index.fill(copied)
-    result = read(index, copied)
+    index.fill(copied_items)
+    result = read(index, FrozenView(copied_items, plain=False, revision=settled_revision))
     assert result is not None
     return result
 
 
-def _copy_under(machine: StateMachine, prefix: str) -> FrozenView:
+def _copy_under(machine: StateMachine, prefix: str) -> dict[Hashable, Item]:
     """Copy the items whose keys begin with `prefix`. "" includes the keys that are not str."""
-    settled_revision = machine.settled  # read it first, so that the copy includes at least this revision
     pairs = machine.copy().items()
-    if not prefix:
-        return FrozenView({canonical_key_of(key): item for key, item in pairs}, plain=False, revision=settled_revision)
-    items: dict[Hashable, Item] = {key: item for key, item in pairs if type(key) is str and key.startswith(prefix)}
-    return FrozenView(items, plain=True, revision=settled_revision)
+    if prefix:
+        return {key: item for key, item in pairs if type(key) is str and key.startswith(prefix)}
+    return {canonical_key_of(key): item for key, item in pairs}
 
 
 def _get_or_build_index(machine: StateMachine) -> KeyIndex | None:

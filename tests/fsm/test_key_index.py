@@ -249,23 +249,6 @@ def test_the_index_is_built_by_the_first_scan(d: Dict) -> None:
     assert d.scan("c") == [("c", 3)] and copy_of(d).machine.key_index is index
 
 
-def test_a_rare_small_scan_does_not_sort_the_dict_again(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An index that nobody reads is dropped. Only a scan that soon follows another, or a large one, builds it again."""
-    monkeypatch.setattr(key_index, "MAX_QUEUED", 40)
-    monkeypatch.setattr(key_ranges, "RARE_AFTER", 10)
-    d.update({f"users/{number}": 0 for number in range(100)} | {"config/b": 2, "config/a": 1})
-    d.scan("config/")
-
-    def is_sorted_after(short_lived_count: int, prefix: str) -> bool:
-        d.update(dict.fromkeys(range(short_lived_count), 0))
-        d.delete_many(range(short_lived_count))
-        assert d.scan(prefix) == sorted(pair for pair in d.items() if pair[0].startswith(prefix))
-        return copy_of(d).machine.key_index is not None
-
-    assert [is_sorted_after(count, "config/") for count in (30, 30, 1)] == [False, False, True]
-    assert is_sorted_after(30, "users/")
-
-
 def test_keys_of_other_types_come_last(d: Dict) -> None:
     """Without a prefix, keys of other types follow the strings, in the order of their bytes. A page can begin among
     them."""
