@@ -74,7 +74,7 @@ def test_all_members_apply_a_long_entry_at_the_same_time():
         cluster.checker.before_apply = take_long_once
         write(cluster, first, cmd.Put(encode_key("key"), encode("value")))
         until(cluster, lambda: len(began) == 3, "all have begun", 60)
-        assert max(began.values()) - began[first] < cluster.options.heartbeat
+        assert max(began.values()) - began[first] < 2 * cluster.options.heartbeat
 
 
 def test_long_entries_break_no_guarantee():

@@ -172,7 +172,8 @@ class Node:
         """Send a sign of life. The clock stands still, so this takes a new `KeepAlive`, for which one is always due."""
         if self.has_long_entries:
             engine = self.engine
-            keep_alive = KeepAlive(engine.state, engine.outbox, engine.elections)
+            keep_alive = KeepAlive(engine.state, engine.outbox, engine.elections, engine.read_index)
+            keep_alive.busy_since = self.now - HEARTBEAT
             keep_alive()
 
     def _before_sync(self) -> None:
