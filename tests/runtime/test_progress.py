@@ -1,6 +1,7 @@
 """Long work shows its progress, and short work shows nothing."""
 
 import logging
+from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import replace
 from itertools import count
 
@@ -89,3 +90,19 @@ def test_loading_a_directory_shows_its_progress(node, slow_down, tmp_path, caplo
     assert "% done after" in CliRunner().invoke(main, ["inspect", str(tmp_path / "d")]).stderr
     ReplicatedDict(tmp_path / "d", address=address, options=QUICK).close()
     assert "loading the dict: 19% done" in caplog.text
+
+
+@pytest.mark.parametrize("is_merged", [False, True])
+def test_progress_stays_out_of_the_result(slow_down, tmp_path, is_merged):
+    """With `2>&1` or `nohup`, a line of progress would damage an export, or a result in JSON."""
+    slow_down()
+    errors = tmp_path / ("out" if is_merged else "errors")
+    with (
+        open(tmp_path / "out", "a") as stdout,
+        open(errors, "a") as stderr,
+        redirect_stdout(stdout),
+        redirect_stderr(stderr),
+        output.progress("Export") as show,
+    ):
+        show(0.5)
+    assert errors.read_text() == ("" if is_merged else "Export: 50% done after 10 s\n")
