@@ -22,6 +22,7 @@ import trustme
 
 import replidict
 from replidict import TLS, Options, ReplicatedDict, ReplidictError, SecurityError, StorageError
+from replidict.node.lifecycle import opening
 from replidict.node.sharing import attached_runner, launcher
 from tests.support.clusters import QUICK, Dict, free_addresses, wait_until
 from tests.support.processes import is_idle
@@ -87,6 +88,16 @@ def test_every_program_waits_while_the_node_loads(tmp_path, begin_with, monkeypa
         assert not wait([second], 2.5).done
         finish()
         second.result().close()
+
+
+def test_taking_over_waits_while_the_node_loads(tmp_path, begin_with):
+    """`replidict serve`, or a program that finds a command's node, gets the directory once that node has loaded."""
+    begin_with(COMPUTE)
+    with ThreadPoolExecutor(1) as pool, being_started(tmp_path / "d") as finish:
+        taking_over = pool.submit(opening.taken_over, tmp_path / "d", 1.5)
+        assert not wait([taking_over], 2.5).done
+        finish()
+        taking_over.result().close()
 
 
 def test_a_node_process_that_hangs_is_not_awaited(tmp_path, begin_with, monkeypatch):
