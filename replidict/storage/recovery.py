@@ -45,6 +45,7 @@ import msgspec
 
 from replidict.errors import RemovedError, ReplidictError, StorageError
 from replidict.fsm import commands as cmd
+from replidict.runtime.progress import Progress, no_progress, share_of
 from replidict.storage import atomic_files, directory, schema
 from replidict.storage.database import connect, refusing
 from replidict.storage.directory import FILE_NAME, Directory
@@ -276,7 +277,7 @@ def _voters(members: schema.Members, nodes: Sequence[Inspected]) -> set[str]:
 
 
 @contextmanager
-def survivors(chosen: Path, others: Sequence[Path]) -> Iterator[Survivors]:
+def survivors(chosen: Path, others: Sequence[Path], progress: Progress = no_progress) -> Iterator[Survivors]:
     """Lock these directories and read their disks. Raises `ValueError` if a directory is named twice, or `StorageError`
     if one can't be locked or read."""
     paths = [chosen, *others]
@@ -287,5 +288,7 @@ def survivors(chosen: Path, others: Sequence[Path]) -> Iterator[Survivors]:
     with ExitStack() as locks:
         for path in paths:
             locks.enter_context(closing(Directory(path)))
-        first, *rest = [inspect(path) for path in paths]
+        shares = [share_of(progress, number / len(paths), (number + 1) / len(paths)) for number in range(len(paths))]
+        first, *rest = [inspect(path, progress=share) for path, share in zip(paths, shares, strict=True)]
+        progress(1)
         yield Survivors(first, rest)

@@ -106,3 +106,28 @@ def test_progress_stays_out_of_the_result(slow_down, tmp_path, is_merged):
     ):
         show(0.5)
     assert errors.read_text() == ("" if is_merged else "Export: 50% done after 10 s\n")
+
+
+def test_recover_shows_the_progress_of_reading_the_disks(node, slow_down, tmp_path):
+    """It loads the dict of each survivor before it asks anything."""
+    node.close()
+    slow_down()
+    assert "Checking: 19% done" in CliRunner().invoke(main, ["recover", str(tmp_path / "d")]).stderr
+
+
+@pytest.mark.slow
+def test_a_command_shows_that_it_waits_for_a_directory_to_load(slow_down, tmp_path):
+    """Its result stays the same."""
+    with ReplicatedDict(tmp_path / "d") as d:
+        d["key"] = 1
+    slow_down()
+    result = CliRunner().invoke(main, ["get", "key", "--node", str(tmp_path / "d")])
+    assert result.stdout == "1\n"
+    assert "Loading: still in progress" in result.stderr
+
+
+def test_an_export_to_a_pipe_prints_no_progress(node, slow_down):
+    """Something like ssh may merge the two streams later."""
+    slow_down()
+    result = CliRunner().invoke(main, ["export", "--node", node.status().address])
+    assert (result.exit_code, result.stderr) == (0, "")
