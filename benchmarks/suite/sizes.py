@@ -9,8 +9,8 @@ from benchmarks.systems import etcd
 
 WRITERS = 64
 
-SECONDS = {1_000: 5.0, 5_000: 5.0, 30_000: 5.0, 200_000: 20.0}
-"""How long each size is measured. The journal is merged after writes to a quarter of the keys, which takes longer in
+SECONDS = {1_000: 5.0, 5_000: 5.0, 30_000: 5.0, 200_000: 25.0}
+"""How long each size is measured. The journal is merged after writes to half of the keys, which takes longer in
 a larger dict."""
 
 
@@ -26,7 +26,7 @@ def measure(settings: Settings) -> Measured:
                 found = leader.call("writes", threads=WRITERS, seconds=seconds, keys=keys, pipelined=pipelined)
             yield Row(name, {"keys": keys}, latency(found))
             yield from complaints(name, found)
-            if system == "replidict" and found["count"] < keys / 3:
+            if system == "replidict" and found["count"] < keys * 2 / 3:
                 yield Caveat(f"with {keys:,} keys, a round made too few writes to include a whole merge of the journal")
     yield Note(f"three nodes, values of 100 bytes, {WRITERS} writes in flight on the leader")
 

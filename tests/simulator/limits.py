@@ -18,14 +18,14 @@ from replidict.storage.state import journal, large_values, state_table
 
 CHOICES: list[tuple[ModuleType, str, tuple[float, ...]]] = [
     (state_table, "GATHER_ENTRIES", (2, 2, 8, 32, 256)),
-    (state_table, "GATHER_ROWS", (3, 20, 2_000)),
+    (state_table, "GATHER_ROWS", (3, 20, 1_024)),
     (state_table, "GATHER_BYTES", (2_000, 4 << 20)),
     (state_table, "STEP_PAGES", (1, 64)),
     (state_table, "STEP_BYTES", (1, 500, 256 << 10)),
     (state_table, "WHOLE_BYTES", (1, 4 << 20)),
     (journal, "LARGE_KEYS", (1, 5, 10_000)),
-    (journal, "DUE_SHARE", (0.25, 4)),
-    (journal, "MERGE_ROWS", (1, 512)),
+    (journal, "DUE_SHARE", (0.5, 4)),
+    (journal, "MERGE_ROWS", (1, 256)),
     (large_values, "LARGE_BYTES", (255, 300, 1_000, 16 << 10)),
     (log, "COMPACT_STEP", (1, 7, 5_000)),
     (log, "LOG_RETAIN_BYTES", (2_000, 64 << 20)),
