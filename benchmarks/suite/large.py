@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from tempfile import TemporaryDirectory
+from time import perf_counter
+
 from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.clusters import address_of
 from benchmarks.harness.settings import Measured, Settings, complaints, latency
 from benchmarks.reports.results import Note, Row
 from benchmarks.support.processes import Child
+from replidict.testing.cluster import free_addresses
 
 FEW = 1_000
 
@@ -17,6 +22,19 @@ def writes(settings: Settings, leader: Child, keys: int) -> Measured:
         system = f"replidict, {keys:,} keys"
         yield Row(system, {"threads": threads}, latency(found))
         yield from complaints(system, found)
+
+
+def join(settings: Settings, leader: Child, keys: int) -> Row:
+    """Time a new member, from the start of its process until it has the whole dict."""
+    with TemporaryDirectory(dir=settings.directory) as path:
+        start = perf_counter()
+        member = Child("replidict", {"path": path, "address": free_addresses(1)[0], "join": address_of(leader)})
+        try:
+            member.wait_started()
+            member.call("barrier")
+            return Row(f"replidict, {keys:,} keys", {"what": "a fourth node joins"}, {"join s": perf_counter() - start})
+        finally:
+            member.kill()
 
 
 def measure(settings: Settings) -> Measured:
@@ -37,6 +55,7 @@ def measure(settings: Settings) -> Measured:
             figures["follower bytes/key"] = (after[1] - before[1]) / (keys - FEW)
         yield Row("replidict", {"loaded by update() of": "1,000"}, figures)
         yield from writes(settings, leader, keys)
+        yield join(settings, leader, keys)
     yield Note(f"{keys:,} keys, 10-byte values loaded, 100-byte values written to random keys; default options")
 
 

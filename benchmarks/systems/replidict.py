@@ -21,6 +21,7 @@ def _open(config: dict[str, Any]) -> ReplicatedDict[str, Value]:
         config["path"],
         address=config.get("address"),
         peers=config.get("peers", ()),
+        join=config.get("join"),
         secret=config.get("secret"),
         share=config.get("share", False),
         leader_priority=config.get("leader_priority", 1),
