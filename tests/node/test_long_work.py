@@ -77,11 +77,12 @@ def test_no_long_loop_is_silent(d, monkeypatch, prepare, act):
     assert max(silences) < 4 * COUNT < sum(silences)
 
 
-@pytest.mark.parametrize(("counters", "most_mib"), [(0, 2), (100, 4)])
-def test_a_backup_writes_buffered_values_in_pieces(d, monkeypatch, tmp_path, counters, most_mib):
+@pytest.mark.parametrize("counters", [0, 100])
+def test_a_backup_writes_buffered_values_in_pieces(d, monkeypatch, tmp_path, counters):
     """A backup writes the node's buffered values in pieces of a few MiB, and calls `keep_alive` in between. That also
     holds if many small counters make the average row look small."""
     node = copy_of(d)
+    monkeypatch.setattr("replidict.storage.state.state_table.GATHER_ROWS", 5000)  # so that all changes stay buffered
     node.store.table.most_bytes = 16 * 2**20  # more than one step may write
     node._limit_keeper._normal_table_bytes = node.store.table.most_bytes
     for batch in range(40):
@@ -92,4 +93,4 @@ def test_a_backup_writes_buffered_values_in_pieces(d, monkeypatch, tmp_path, cou
     buffered = [node.store.table.bytes_behind]
     monkeypatch.setattr(node.engine, "keep_alive", lambda: buffered.append(node.store.table.bytes_behind))
     d.backup(tmp_path / "backup")
-    assert max(before - after for before, after in pairwise([*buffered, 0])) <= most_mib * 2**20 < buffered[0]
+    assert max(before - after for before, after in pairwise([*buffered, 0])) <= 2 * 2**20 < buffered[0]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from contextvars import copy_context
+from unittest import mock
 
 import pytest
 
@@ -15,6 +16,7 @@ from replidict.fsm.values.codec import encode_key
 from replidict.runtime.long_work import on_long_work
 from replidict.storage import scrubber
 from replidict.storage.directory import FILE_NAME
+from replidict.storage.schema import PUT_STATE
 from replidict.storage.state import journal, state_table
 from replidict.storage.state.state_table import GATHER_BYTES, GATHER_ROWS, GATHER_ROWS_AGAIN, REST_ENTRIES
 from tests.support.storage import (
@@ -201,3 +203,33 @@ def test_few_rows_beside_large_values_share_a_step(one: Rig) -> None:
     one.perform(update("large", 5, MIB))
     steps = overwrite_randomly(one, [f"k/{number}" for number in range(100)], 2 * GATHER_ROWS)
     assert min(steps) >= GATHER_ROWS
+
+
+def test_a_small_dict_takes_small_steps_on_a_full_disk(one: Rig) -> None:
+    """One step for all changes may not fit into the write-ahead log, which then can't grow."""
+    one.perform(update("k", 5000, 100))
+    steps = overwrite_randomly(one, [f"k/{number}" for number in range(5000)], 2 * GATHER_ROWS)
+    one.store.file.space.fits = lambda pages: False
+    one.store.write_changes()
+    assert sum(steps) == 2 * GATHER_ROWS
+    assert max(steps) <= state_table.BATCH_ROWS
+
+
+def test_a_step_writes_its_rows_in_order(one: Rig) -> None:
+    """Otherwise SQLite writes the same pages repeatedly, once they exceed its cache."""
+    one.perform(update("k", 500))
+    overwrite_randomly(one, [f"k/{number}" for number in range(500)], 200)
+    with mock.patch.object(state_table, "put", wraps=state_table.put) as put_rows:
+        one.store.write_changes()
+    [rows] = [call.args[-1] for call in put_rows.call_args_list if call.args[1:3] == PUT_STATE and call.args[-1]]
+    assert rows == sorted(rows)
+
+
+def test_a_heartbeat_can_precede_each_checkpoint(one: Rig) -> None:
+    """On a slow disk, the commit before it may have used up most of the election timeout."""
+    calls = mock.Mock()
+    context = copy_context()
+    context.run(on_long_work.set, calls.keep_alive)
+    with mock.patch.object(one.store.file.wal, "checkpoint", calls.checkpoint):
+        context.run(one.store.checkpoint)
+    assert [name for name, _, _ in calls.method_calls] == ["keep_alive", "checkpoint"]
