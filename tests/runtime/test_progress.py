@@ -1,9 +1,11 @@
 """Long work shows its progress, and short work shows nothing."""
 
 import logging
+import time
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import replace
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -131,3 +133,27 @@ def test_an_export_to_a_pipe_prints_no_progress(node, slow_down):
     slow_down()
     result = CliRunner().invoke(main, ["export", "--node", node.status().address])
     assert (result.exit_code, result.stderr) == (0, "")
+
+
+def test_a_bar_at_zero_estimates_no_time(slow_down, monkeypatch, capsys):
+    """Without any progress, click would announce about an hour."""
+    monkeypatch.setattr(output, "is_terminal", lambda stream: True)
+    monkeypatch.setattr("click._termui_impl.isatty", lambda stream: True)
+    slow_down()
+    with output.progress("Loading", only_if_long=True) as show:
+        monkeypatch.setattr("click._termui_impl.time", SimpleNamespace(time=lambda: time.time() + 5))
+        show(0)
+        assert capsys.readouterr().err.rstrip().endswith("0%")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("command", "is_shown"), [("export", False), ("status", True)])
+def test_loading_stays_out_of_an_export(slow_down, tmp_path, monkeypatch, command, is_shown):
+    """With `docker exec -t`, everything on the terminal ends up in the exported file."""
+    ReplicatedDict(tmp_path).close()
+    monkeypatch.setattr(output, "is_terminal", lambda stream: True)
+    monkeypatch.setattr("click._termui_impl.isatty", lambda stream: True)
+    slow_down()
+    result = CliRunner().invoke(main, [command, "--node", str(tmp_path)])
+    assert result.exit_code == 0
+    assert ("Loading" in result.stderr) == is_shown
