@@ -500,6 +500,18 @@ class WriteAheadLog:
         """Return how many frames are committed, and their salts."""
         return _INDEX_HEADER.unpack(read_at(self._index.fileno(), _INDEX_HEADER.size, 0))
 
+    def count_bytes(self) -> Callable[[], int]:
+        """Return a function that tells, after the next commit, how many bytes of pages that has added to the log."""
+        frames_before, salts_before = self._committed()
+
+        def bytes_added() -> int:
+            frames, salts = self._committed()
+            if salts == salts_before:  # otherwise, the commit has begun the log anew
+                frames -= frames_before
+            return frames * self._page_bytes
+
+        return bytes_added
+
     def finish_commit(self) -> None:
         """Make the last commit survive a power cut. Call this after each one.
 

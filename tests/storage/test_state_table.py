@@ -189,6 +189,15 @@ def test_a_dict_below_the_size_of_the_journal_takes_few_steps(one: Rig, keys: in
     assert steps == [GATHER_ROWS_AGAIN]
 
 
+def test_steps_stay_small_if_the_pages_are_nearly_empty(one: Rig) -> None:
+    """After long values were replaced by short ones, the dict is small, but each row still has a page of its own."""
+    for size in (3000, 100):
+        one.perform(update("k", 3000, size))
+        one.store.flush()
+    steps = overwrite_randomly(one, [f"k/{number}" for number in range(3000)], 4 * GATHER_ROWS)
+    assert max(steps) * one.store.file.page_bytes <= state_table.WHOLE_BYTES
+
+
 def test_small_writes_between_long_rows_take_small_steps(one: Rig) -> None:
     """Each of these writes changes a page of its own, so one step for all would keep a slow disk busy for long."""
     one.perform(cmd.Update([(encode_key(f"k/{number}"), encode(bytes(number % 2 * 3000))) for number in range(6000)]))
