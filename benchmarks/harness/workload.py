@@ -22,7 +22,7 @@ FLAGS = {
     "nodes": ("N", 1, 7, "nodes in the cluster (default 3)"),
     "keys": ("N", 1, 10_000_000, f"keys in the dict (default {HEADLINE_KEYS}, and fewer for large values)"),
     "size": ("BYTES", 0, 1024 * 1024, "bytes per value (default 100)"),
-    "threads": ("N", 1, 1000, "writers in the row that has several (default 64)"),
+    "threads": ("N", 1, 1000, "concurrent writers (default 64); one writer is always measured, too"),
 }
 """The placeholder, the lowest and the highest value, and the help of each flag."""
 

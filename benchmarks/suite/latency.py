@@ -19,7 +19,7 @@ from benchmarks.systems import disk
 from replidict.text import counted
 
 WRITE = "Write of {}, synced to disk"
-RECORD = "Write of a nested record of 2 kB"
+RECORD = "Write of a 2 kB record, to a few keys"
 SCALE = "For scale"
 CLUSTERS = ("Single node", "Two nodes", "Three nodes", "Four nodes", "Five nodes", "Six nodes", "Seven nodes")
 
@@ -38,7 +38,7 @@ def timed(client: Child, job: str, **arguments: Any) -> dict[str, float]:
 def writes(settings: Settings, what: str, client: Child, seconds: float, threads: int = 1) -> Row:
     workload = settings.workload
     arguments = {"keys": workload.keys, "value_bytes": workload.size}
-    timed(client, "writes", threads=1, seconds=seconds / 4, **arguments)  # warm up
+    timed(client, "writes", threads=1, seconds=settings.pick(0.1, 0.02), **arguments)  # warm up
     figures = timed(client, "writes", threads=threads, seconds=seconds, **arguments)
     heading = WRITE.format(counted(workload.size, "byte"))
     return Row("replidict", {heading: what}, figures)
@@ -58,7 +58,8 @@ def one_round(settings: Settings, single: Cluster, cluster: Cluster) -> Measured
             yield writes(settings, f"{name}, from a connected program", program, seconds)
     leader = cluster.at("leader")
     if workload.threads > 1:
-        yield writes(settings, f"{name}, {workload.threads} threads on the leader", leader, seconds, workload.threads)
+        longer = settings.pick(1.5, 0.1)  # so that it includes the work that a node defers
+        yield writes(settings, f"{name}, {workload.threads} threads on the leader", leader, longer, workload.threads)
 
     record_keys = min(workload.keys, RECORD_KEYS)
     records = timed(leader, "writes", threads=1, seconds=seconds, kind="record", keys=record_keys)

@@ -31,7 +31,7 @@ def one_case(
     """Measure one row. `write` says what is special about it, and `arguments` go to the job."""
     client = cluster.at(place)
     before = cluster.cpu_seconds()
-    seconds = settings.pick(2.0 if threads == 64 else 1.0, 0.2)  # the highest rate includes a merge of the journal
+    seconds = settings.pick(2.0 if threads == 64 else 1.0, 0.2)  # from 7,500/s on, that includes a merge
     found = client.call("writes", threads=threads, seconds=seconds, keys=key_count(settings), **arguments)
     figures = latency(found)
     if found["count"]:
