@@ -242,3 +242,12 @@ def test_a_heartbeat_can_precede_each_checkpoint(one: Rig) -> None:
     with mock.patch.object(one.store.file.wal, "checkpoint", calls.checkpoint):
         context.run(one.store.checkpoint)
     assert [name for name, _, _ in calls.method_calls] == ["keep_alive", "checkpoint"]
+
+
+def test_a_cheap_step_of_few_rows_does_not_permit_a_long_one(one: Rig) -> None:
+    """A few new keys share their pages, which says nothing about the nearly empty pages of the others."""
+    for operation in (update("k", 3000, 3000), update("k", 3000, 100), update("new", 200)):
+        one.perform(operation)
+        one.store.flush()
+    steps = overwrite_randomly(one, [f"k/{number}" for number in range(3000)], GATHER_ROWS + 200)
+    assert steps == [GATHER_ROWS]
