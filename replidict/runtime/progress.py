@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
 from typing import TypeAlias, TypeVar
 
 from replidict.runtime.threads import clock
@@ -49,11 +50,14 @@ def share_of(progress: Progress, start: float, end: float) -> Progress:
 
 def reported(items: Iterable[T], total: int, progress: Progress) -> Iterable[T]:
     """Return the items, and report now and then how many of the expected `total` have been taken."""
+    if progress is no_progress:
+        return items
+    return chain.from_iterable(_batches(iter(items), total, progress))  # this runs no Python code for each item
 
-    def counted() -> Iterator[T]:
-        for number, item in enumerate(items):
-            if number % REPORT_EVERY == 0 and number < total:
-                progress(number / total)
-            yield item
 
-    return items if progress is no_progress else counted()
+def _batches(items: Iterator[T], total: int, progress: Progress) -> Iterator[Iterable[T]]:
+    for number, first in enumerate(items):
+        taken = number * REPORT_EVERY
+        if taken < total:
+            progress(taken / total)
+        yield chain([first], islice(items, REPORT_EVERY - 1))

@@ -484,7 +484,7 @@ def test_sigterm_leaves_no_file(node, monkeypatch, words, step):
     """If SIGTERM arrives after `export --sqlite` or `backup` has written its temporary file, the command removes that
     file."""
 
-    def terminate(path):
+    def terminate(path, progress=None):
         assert path.exists() and callable(signal.getsignal(signal.SIGTERM))
         signal.raise_signal(signal.SIGTERM)
 
