@@ -99,7 +99,7 @@ def test_python_blocks_are_found() -> None:
     """`python_blocks` finds the examples of the README and the tutorial, so the other tests don't pass
     for lack of any.
     """
-    assert len(python_blocks(README)) == 2
+    assert len(python_blocks(README)) == 1
     assert sum(block.output is not None for block in python_blocks((ROOT / "docs" / "tutorial.md").read_text())) >= 8
 
 
@@ -108,9 +108,10 @@ def test_the_blocks_of_the_readme_work_in_order_in_one_folder(tmp_path: Path, mo
     killed catches up after a restart. The README's other examples then run in the same folder.
     """
     monkeypatch.chdir(tmp_path)
-    program = programs(README)[0]
-    for address, free in zip(re.findall(r"localhost:\d+", program), free_addresses(3), strict=True):
-        program = program.replace(address, free)
+    readme = README
+    for address, free in zip(set(re.findall(r"localhost:\d+", README)), free_addresses(3), strict=True):
+        readme = readme.replace(address, free)
+    opening, program, *_ = programs(readme)
     Path("node.py").write_text(program)
     numbers = re.findall(r"^python node\.py (\d)$", README, re.MULTILINE)
 
@@ -143,9 +144,14 @@ def test_the_blocks_of_the_readme_work_in_order_in_one_folder(tmp_path: Path, mo
         printed_before = len(dicts_of(1))
         wait_until(lambda: len(dicts_of(1)) >= printed_before + 2, "the others have written again")
         last_seen = dicts_of(0)[-1][1]
-        start("0")
+        restarted = start("0")
         wait_until(lambda: has_all(0), "the first has printed again")
         assert dicts_of(0)[0][1] != last_seen
+
+        # The opening example takes the place of node 0.
+        restarted.kill()
+        restarted.wait()
+        assert subprocess.check_output([sys.executable, "-c", opening], text=True) == "red\nred\n"
     run_examples(README, "README.md")
 
 

@@ -18,7 +18,7 @@ NODE = """
 import sys
 from replidict import ReplicatedDict
 
-path, address, secret, *peers = sys.argv[1:]
+path, address, secret, *machines = sys.argv[1:]
 with ReplicatedDict(path, address=address, {arguments}) as d:
     print(d.wait_ready(timeout=120), flush=True)
     sys.stdin.read()

@@ -53,6 +53,12 @@ def test_links_lead_somewhere(page: Path) -> None:
     assert dead_links(page) == []
 
 
+def test_the_pages_can_be_read_without_mkdocs() -> None:
+    """No page has boxes, tabs or includes, which plain Markdown shows as code or as run-on text."""
+    only_for_mkdocs = re.compile(r"^ *(!!!|\?\?\?|===|--8<--) ", re.MULTILINE)
+    assert [page.name for page in PAGES if only_for_mkdocs.search(page.read_text())] == []
+
+
 def test_the_page_of_the_package_has_no_relative_links() -> None:
     """The package's description has only absolute links, because a package index shows it without the
     project's files.
