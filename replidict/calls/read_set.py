@@ -147,7 +147,7 @@ class ReadSet:
         readable = machine.readable
         item = machine.find(key)
         if item is None:
-            self._note_hidden(readable)
+            self._count_expired_as_written(readable)
         if self._was_visible(key, item) or self._is_current():
             return item
         if self._outdated is None:
@@ -243,11 +243,11 @@ class ReadSet:
             return []
         if self._copies and self.copy_with(prefix) is not None:
             return self._page_of_copy(prefix, after, limit, reverse)
-        is_range = bool(prefix) or limit is not None
-        read_page = self._page_of_range if is_range and not self.whole else self._page_of_whole
-        self._note_hidden(self._machine.readable)
+        depends_on_all_keys = self.whole or (not prefix and limit is None)  # through an earlier read, or this one
+        read_page = self._page_of_whole if depends_on_all_keys else self._page_of_range
+        self._count_expired_as_written(self._machine.readable)  # the map that readers see, which hides expired keys
         pairs = read_page(prefix, after, limit, reverse)
-        self._note_hidden(self._machine.readable)  # keys may have expired while the page was read
+        self._count_expired_as_written(self._machine.readable)  # keys may have expired while the page was read
         return pairs
 
     def _page_of_whole(self, prefix: str, after: str | None, limit: int | None, reverse: bool) -> list[tuple[str, Any]]:
@@ -471,15 +471,14 @@ class ReadSet:
         self._removed_until = max(self._removed_until, complete_until)
         return self._removed
 
-    def _note_hidden(self, readable: object) -> None:
+    def _count_expired_as_written(self, readable: object) -> None:
         """Make the keys that a `KeyMap.readable` hides count as written. A read may have missed them, and if they come
         back, the dict looks as if nothing had happened."""
         if readable is not self._readable and type(readable) is Hiding:
             self._readable = Hiding({}, [*readable.hidden, *_hidden_in(self._readable)])
 
     def _hidden(self) -> Iterable[Hashable]:
-        """Return the canonical keys that are hidden now, or were at `revision`. Expired keys are hidden without a new
-        revision, so they always count as written."""
+        """Return the canonical keys that are hidden now, or were at `revision`. They count as written (rule 4)."""
         return itertools.chain(_hidden_in(self._machine.readable), _hidden_in(self._readable))
 
 

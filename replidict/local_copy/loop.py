@@ -93,17 +93,16 @@ class CopyThread(OwnThread):
         self,
         copy: DictCopy,
         waker: Waker,
-        ending: Callable[[ReplidictError], None],
-        ended: Callable[[], None],
+        before_stop: Callable[[ReplidictError], None],
+        release: Callable[[], None],
         check: Callable[[], None],
     ) -> None:
-        """`check` is called periodically and may raise `StorageError`. When the node stops, `ending` is called first,
-        with the reason. Then the waiting calls fail, and finally `ended` is called."""
+        """`check` is called periodically and may raise `StorageError`. `before_stop` gets the reason for the stop."""
         super().__init__(self._run_node, f"{OWN_THREADS}{copy.consensus.address}")
         self._copy = copy
         self._waker = waker
-        self._ending = ending
-        self._ended = ended
+        self._before_stop = before_stop
+        self._release = release
         self._check = check
         self.stopping = False
         self._abandoned = False
@@ -151,18 +150,18 @@ class CopyThread(OwnThread):
             self._clean_up(failure)
 
     def _clean_up(self, failure: ReplidictError) -> None:
-        """Call `ending`, stop the copy, and call `ended`. Each of them happens even if an earlier one raises."""
+        """Call `before_stop`, stop the copy, and call `release`. Each happens even if an earlier one raises."""
         try:
             with ExitStack() as cleanup:
                 cleanup.callback(self._copy.stop, failure)
-                self._ending(failure)
+                self._before_stop(failure)
         except BaseException:
             logger.exception(
                 "%s: an error occurred while this dict was releasing its files and sockets",
                 self._copy.consensus.address,
             )
         finally:
-            self._ended()
+            self._release()
 
     def _step_until_it_ends(self) -> ReplidictError:
         """Run the node's steps until it is closed or fails. Returns the error that all calls raise from then on."""

@@ -323,9 +323,9 @@ class History:
         self.copying = 0
         """How many of the open taps are not watches."""
         self._machine = machine
-        self._most_entries = most_entries
+        self._most_entries = most_entries  # the limit on `_entries`, the number of changes in all batches
         self.most_bytes = most_bytes
-        """If this is lowered, the next change drops what no longer fits."""
+        """The limit on the size of all batches. If this is lowered, the next change drops what no longer fits."""
         self._batches: dict[int, _KeptBatch] = {}  # by number
         self._first = 0  # the number of the oldest batch
         self.end = 0  # the number of the next batch to add
@@ -448,13 +448,14 @@ class History:
             self.waiters.settle()
             self.waiters.find(changes, batch_number)
 
-    def _make_room(self, most_dropped: int, size: int) -> None:
-        """Drop old batches to make room for a new one of `size` bytes, which the totals already include. Stop after
-        about `most_dropped` changes, unless the old batches alone still take too many bytes."""
-        fewest_left = self._entries - most_dropped
+    def _make_room(self, drop_budget: int, new_bytes: int) -> None:
+        """Drop old batches until the history is within its limits. The totals already include a batch of `new_bytes`.
+        Stop after about `drop_budget` changes, unless the old batches alone still take too many bytes."""
+        entries_before = self._entries
         self._drop_first()
         while self._entries > self._most_entries or self._bytes > self.most_bytes:
-            if self._entries <= fewest_left and self._bytes - size <= self.most_bytes:
+            dropped = entries_before - self._entries
+            if dropped >= drop_budget and self._bytes - new_bytes <= self.most_bytes:
                 break  # dropping takes time, so leave the rest to the next writes
             self._drop_first()
 

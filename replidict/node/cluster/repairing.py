@@ -202,7 +202,7 @@ class _CallbackListener(ProgramListener):
         self._poller = make_poller()
         try:
             self._transport = TcpTransport(
-                self,
+                self,  # type: ignore[arg-type]  # it lacks the methods that concern only members
                 Node(address),
                 (),
                 poller=self._poller,
