@@ -66,7 +66,8 @@ def test_a_write_above_the_level_names_who_is_in_the_way(alone: Dict) -> None:
     down. Other writes still work."""
     here = {alone.status().address, *alone.status().connected}
     (missing,) = (member.address for member in alone.members() if member.address not in here)
-    with pytest.raises(NotCommitted, match=rf"feature level 7.*has level 5.*{missing} can't be reached.*never will be"):
+    explanation = f"feature level {LEVEL}.*has level {OLDEST.level}.*{missing} can't be reached.*never will be"
+    with pytest.raises(NotCommitted, match=explanation):
         alone.pop("k", None)
     assert alone.status().feature_level == OLDEST.level
     alone["k"] = 1
@@ -80,7 +81,7 @@ def test_any_number_of_writes_above_the_level_is_refused(alone: Dict, monkeypatc
     monkeypatch.setattr(cmd.Put, "level", LEVEL)
     queued = copy_of(alone).call(lambda: [alone.submit(str(number), number) for number in range(3000)])
     for future in queued.result(30):
-        with pytest.raises(NotCommitted, match="feature level 7"):
+        with pytest.raises(NotCommitted, match=f"feature level {LEVEL}"):
             future.result(30)
     assert not alone.delete("0")
 
@@ -88,7 +89,7 @@ def test_any_number_of_writes_above_the_level_is_refused(alone: Dict, monkeypatc
 @pytest.mark.slow
 def test_a_write_that_has_no_time_to_wait_says_what_for(alone: Dict) -> None:
     """A write that times out before the level rises isn't applied, and the error says which level it needs."""
-    with pytest.raises(NotCommitted, match="this write needs feature level 7"):
+    with pytest.raises(NotCommitted, match=f"this write needs feature level {LEVEL}"):
         alone.pop("k", None, timeout=0.05)
 
 
