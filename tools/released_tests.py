@@ -20,7 +20,6 @@ import sys
 import tarfile
 import tempfile
 import tomllib
-from fnmatch import fnmatchcase
 from functools import cache
 from pathlib import Path
 
@@ -150,10 +149,16 @@ def failures(tree: Path, *arguments: str) -> set[str]:
     return set(json.loads((tree / ".pytest_cache/v/cache/lastfailed").read_text())) if status else set()
 
 
+def matches(test: str, pattern: str) -> bool:
+    """Only `*` is a wildcard. `fnmatch` would take the brackets around a case for a set of characters."""
+    literals = map(re.escape, pattern.split("*"))
+    return re.fullmatch(".*".join(literals), test) is not None
+
+
 def is_explained(test: str, release: str) -> bool:
     entries = tomllib.loads(EXPLAINED.read_text())["failure"]
     patterns = [pattern for entry in entries if release in entry["releases"] for pattern in entry["tests"]]
-    return any(fnmatchcase(test.partition("[")[0], pattern) for pattern in patterns)
+    return any(matches(test, pattern) for pattern in patterns)
 
 
 def main() -> int:
