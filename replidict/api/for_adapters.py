@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeAlias
@@ -44,6 +44,7 @@ from replidict.options import parse_duration as parse_duration
 from replidict.options import parse_option as parse_option
 from replidict.options import warn_of_missing_unit as warn_of_missing_unit
 from replidict.runtime import wall_times as wall_times
+from replidict.runtime.long_work import in_parts
 from replidict.runtime.operating_system import SECONDS_MAX as SECONDS_MAX
 from replidict.runtime.operating_system import path_in_url as path_in_url
 from replidict.runtime.operating_system import signal_self as signal_self
@@ -140,7 +141,7 @@ class Lookup:
         yield from waiter.until_readable(core.seconds(self.timeout))  # only then is it known what a token may read
         if not all(core.copy.copies(keyspace.full_key(key)) for key in keys):
             encoded = [keyspace.encode(key) for key in keys]
-            return (yield from self._asking(waiter, map(Find, _in_batches(encoded))))
+            return (yield from self._asking(waiter, map(Find, in_parts(encoded, len, REQUEST_BYTES))))
         yield from self._catching_up(waiter)
         located = [_locate(core, key) for key in keys]
         return _lookup_result(core, [each for each in located if each is not None])
@@ -180,18 +181,6 @@ def _locate(core: DictCore[str, Any], key: str) -> _Located | None:
             return key, item, deadline, wall_ms
         item = latest_item
     return None
-
-
-def _in_batches(keys: list[bytes]) -> Iterator[list[bytes]]:
-    """Split keys into batches of about `REQUEST_BYTES`."""
-    start = 0
-    size = 0
-    for end, key in enumerate(keys, 1):
-        size += len(key)
-        if size >= REQUEST_BYTES or end == len(keys):
-            yield keys[start:end]
-            start = end
-            size = 0
 
 
 def _lookup_result(core: DictCore[str, Any], located: list[_Located]) -> Found:

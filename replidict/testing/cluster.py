@@ -24,6 +24,7 @@ from replidict.runtime.operating_system import listen_alone
 from replidict.runtime.threads import Latch, clock
 from replidict.testing.faults import Clock, Failure, arm, nothing_is_due, steal_lock
 from replidict.text import counted
+from replidict.transport.sockets import closed_on_error
 
 # -- ports ------------------------------------------------------------------------------------------------------------
 #
@@ -62,13 +63,9 @@ def free_addresses(count: int, ports: Sequence[int] = PORTS) -> list[str]:
 def reserve(address: str) -> socket.socket:
     """Bind the port of a stopped node, so that `free_addresses` does not return it. Close the socket to release the
     port."""
-    sock = socket.socket()
-    try:
+    with closed_on_error(socket.socket()) as sock:
         listen_alone(sock)
         sock.bind(split_address(address))
-    except BaseException:
-        sock.close()
-        raise
     return sock
 
 
