@@ -24,7 +24,7 @@ from typing import Any, TypeAlias, TypeVar
 from typing_extensions import override
 
 from replidict.fsm.key_index import Ends, KeyIndex
-from replidict.fsm.key_map import FrozenPairs, FrozenView
+from replidict.fsm.key_map import FrozenMapping, FrozenView
 from replidict.fsm.key_range import KeyRange, range_after
 from replidict.fsm.outcomes import Item
 from replidict.fsm.state_machine import StateMachine
@@ -221,7 +221,7 @@ def in_insertion_order(pairs: Iterable[tuple[str, Item]]) -> dict[Hashable, Item
     return dict(sorted(pairs, key=lambda pair: pair[1].position))
 
 
-class FrozenPart(Mapping[Hashable, Item]):
+class FrozenPart(FrozenMapping):
     """A large sub-dict as it was at one moment. Its first and last key are known at once, so that a program can cheaply
     take the items one by one. The other keys are listed only when they are needed. That also releases the view, so that
     it stops collecting changes."""
@@ -247,8 +247,8 @@ class FrozenPart(Mapping[Hashable, Item]):
             return KeyRange("").among(self._listed)
         return [key[len(self._prefix) :] for key in _changed_under(view, self._prefix)]
 
+    @override
     def pairs(self, *, backwards: bool = False) -> Iterator[tuple[Hashable, Item]]:
-        """Yield all keys with their items, in insertion order or, with `backwards`, in the reverse order."""
         key = (self._ends.last if backwards else self._ends.first).removeprefix(self._prefix)
         item = self.get(key)  # None if the key has expired
         if item is not None:
@@ -266,17 +266,6 @@ class FrozenPart(Mapping[Hashable, Item]):
     @override
     def __len__(self) -> int:
         return len(self._list())
-
-    @override
-    def __iter__(self) -> Iterator[Hashable]:
-        return (key for key, _ in self.pairs())
-
-    def __reversed__(self) -> Iterator[Hashable]:
-        return (key for key, _ in self.pairs(backwards=True))
-
-    @override
-    def items(self) -> FrozenPairs:
-        return FrozenPairs(self)
 
 
 def keys_containing(machine: StateMachine, prefix: str, text: str) -> list[str]:
