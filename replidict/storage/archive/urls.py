@@ -51,7 +51,8 @@ OBJECT_STORES = {
 """The protocols on which a file appears only once it is complete, and the packages with their drivers."""
 
 SFTP = ("sftp", "ssh")
-_PACKAGES = OBJECT_STORES | dict.fromkeys(SFTP, "paramiko")
+_PACKAGES = OBJECT_STORES | dict.fromkeys(SFTP, "paramiko") | dict.fromkeys(S3, '"s3fs>=2025.3"')
+"""What to install for each protocol. Beside boto3, a bare `s3fs` may resolve to 0.4.2, with which uploads fail."""
 
 CHUNK_BYTES = 8 * 1024 * 1024
 """How much of a file is sent to an object store at a time. By default, s3fs holds ten chunks of 50 MiB in memory."""

@@ -136,6 +136,13 @@ def test_a_missing_package_is_named(monkeypatch, missing):
         place_at("gs://bucket/dict?token=secret")
 
 
+def test_a_recent_s3fs_is_advised(monkeypatch):
+    """Beside boto3, an installer may otherwise choose a release that uploads nothing."""
+    monkeypatch.setitem(sys.modules, "fsspec", None)
+    with pytest.raises(StorageError, match=r'pip install fsspec "s3fs>=2025\.3"$'):
+        place_at("s3://bucket/dict")
+
+
 @pytest.mark.parametrize(
     "archive",
     ["", 1, b"folder", "s3://", "s3:/me:hunter2@bucket", "cache::s3://bucket", "s4://me:hunter2@bucket", "node/a"],
