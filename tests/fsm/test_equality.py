@@ -18,6 +18,7 @@ from uuid import UUID, SafeUUID
 from zoneinfo import ZoneInfo
 
 import pytest
+from freezegun import freeze_time
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.msgpack import Ext
@@ -371,3 +372,13 @@ def test_a_long_comparison_lets_the_node_send_heartbeats(value):
     context.run(on_long_work.set, heartbeat)
     assert not context.run(equal, encode(value), encode(1))
     assert heartbeat.call_count >= 100
+
+
+@pytest.mark.slow
+def test_dates_are_the_same_keys_under_freezegun() -> None:
+    """freezegun replaces the classes of `datetime`. A key that was made before is still found."""
+    keys = [dt.date(2026, 12, 25), dt.datetime(2026, 12, 25, 9), dt.datetime(2026, 12, 25, 9, tzinfo=dt.UTC)]
+    expected = [canonical_key_of(key) for key in keys]
+    with freeze_time("2026-12-24"):
+        assert [canonical_key_of(key) for key in keys] == expected
+        assert [canonical_key(encode_key(key)) for key in keys] == expected
