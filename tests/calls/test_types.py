@@ -18,6 +18,7 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 from replidict import DecodingError, EncodingError, ReplicatedDict, ReplidictError, TransactionConflict
+from replidict.calls.typed.conversion import _may_shrink
 from tests.api.transaction_model import CALLS, Model, outcome
 from tests.support.clusters import QUICK, emptied
 from tests.support.typed_values import (
@@ -500,6 +501,19 @@ def test_what_is_not_stored_does_not_count_towards_the_size(d):
     for kind, model in (CachingModel, CachingModel), (shortened, GridModel):
         d.sub("grids/", type=list[kind], exact=False)["a"] = [model.model_construct(rows=HUGE_ROWS)]
         assert d.sub("grids/", type=list[model])["a"] == [model(rows=[])]
+
+
+def test_the_size_check_reads_a_shared_schema_once():
+    """Models that refer to each other share their schemas. Following every path would take 2**100 steps here."""
+
+    class Default:
+        def __repr__(self):
+            pytest.fail("the schema was turned into text")
+
+    schema = {"type": "default", "default": Default()}
+    for _ in range(100):
+        schema = {"type": "union", "choices": [schema, (schema, "label")]}
+    assert not _may_shrink(schema)
 
 
 def test_a_model_is_stored_whose_references_only_its_owner_resolves(d):
