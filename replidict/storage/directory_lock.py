@@ -68,7 +68,7 @@ def keeping_nodes_out(directory: Path) -> Iterator[None]:
     try:
         lock(descriptor, shared=True)
     except OSError as error:
-        raise in_use(directory) from error
+        raise InUseError(f"{directory} is in use by a running node: first stop all programs that use it") from error
     else:
         yield
     finally:

@@ -89,6 +89,7 @@ def test_a_directory_is_opened_again(tmp_path):
         program = f"import replidict; replidict.ReplicatedDict({str(tmp_path)!r})"
         failed = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert "reloader" in failed.stderr and "share=True" in failed.stderr
+    assert failed.stderr.count("Traceback") == 1
 
 
 @pytest.mark.slow

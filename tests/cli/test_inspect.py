@@ -134,6 +134,7 @@ def test_a_node_that_runs_is_refused(tmp_path: Path) -> None:
         d["k"] = 1
         done = inspect(tmp_path / "d")
         assert done.exit_code == 5 and "in use" in done.output
+        assert "stop" in done.output and "share=True" not in done.output
     assert inspect(tmp_path / "d").exit_code == 0
 
 

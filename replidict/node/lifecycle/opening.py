@@ -68,13 +68,12 @@ def locked(path: str | os.PathLike[str]) -> Directory:
 
     Raises `StorageError` if the directory can't be locked.
     """
-    try:
+    with ignoring(InUseError):
         return node_runner.locked(path)
-    except InUseError:
-        if is_provisional(absolute(path)):
-            return taken_over(path, PROVISIONAL_WITHIN)
-        _ask(path, msg.Leave())
-        return node_runner.locked(path)
+    if is_provisional(absolute(path)):
+        return taken_over(path, PROVISIONAL_WITHIN)
+    _ask(path, msg.Leave())
+    return node_runner.locked(path)
 
 
 def taken_over(path: str | os.PathLike[str], seconds: float = GIVE_WAY_WITHIN) -> Directory:
