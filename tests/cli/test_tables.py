@@ -169,6 +169,12 @@ def test_json_records_are_a_table(node, indent, is_array):
     assert node.snapshot(linearizable=True) == {1: {"tags": ["new"]}, "b": {}, "u/1": {"tags": ["new"]}, "u/b": {}}
 
 
+def test_json_lines_may_have_a_single_record(node):
+    """A lone object is a record if it has the keys' field, whose case doesn't matter."""
+    stdout_of(node, "import", "-", "--key", "id", given=b'{"ID": 1, "name": "Ann"}\n')
+    assert node.snapshot(linearizable=True) == {1: {"name": "Ann"}}
+
+
 @pytest.mark.parametrize(
     ("text", "why"),
     [
@@ -179,6 +185,7 @@ def test_json_records_are_a_table(node, indent, is_array):
         ('[{"id": 1}, 2]', "only objects"),
         ('[{"id": 1}, {"id"', "cut off"),
         ('{"users": [{"id": 1}]}', "leave out --key"),
+        ('{"uid": 1}', "Did you mean 'uid'?"),
         ('{"uid": 1}\n{"uid": 2}', "line 1: it has no field 'id'"),
         ('{"id": 1}\r\r{"id": null}', "line 3: the key is missing"),
         ('{"id": 1}\n{"id": 1}', "line 2: duplicate key 1, first used on line 1"),

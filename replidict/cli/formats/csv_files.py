@@ -52,7 +52,7 @@ from itertools import chain, islice, pairwise
 from typing import Any, NamedTuple
 
 from replidict.cli.formats.source import FileEntry, InvalidFile, split_lines
-from replidict.cli.formats.tables import LOOKS_LIKE_JSON, name_among, no_such
+from replidict.cli.formats.tables import name_among, no_such
 from replidict.text import brief, counted
 
 SEPARATORS = ",;\t|"
@@ -182,7 +182,7 @@ def _without_header(readings: list[list[_Row]], key: str) -> InvalidFile:
     if not rows:
         return InvalidFile("it is empty")
     if rows[0].text.lstrip().startswith("{"):
-        return InvalidFile(LOOKS_LIKE_JSON)
+        return InvalidFile("this looks like JSON: leave out --key, or put the records into one array, as `jq -s` does")
     # The header is probably the first of the rows with the most common shape.
     shapes = Counter((row.separator, len(row.filled)) for row in rows if len(row.filled) > 1)
     likely_header = max(rows, key=lambda row: (shapes[row.separator, len(row.filled)] > 1, len(row.filled)))

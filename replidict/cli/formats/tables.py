@@ -9,8 +9,6 @@ from typing import Any
 from replidict.cli.formats.source import FileEntry, InvalidFile
 from replidict.text import brief
 
-LOOKS_LIKE_JSON = "this looks like JSON: leave out --key, or put the records into one array, as `jq -s` does"
-
 
 def name_among(present: Collection[str], name: str) -> str | None:
     """Return the name of a column or a table as the file spells it, or None. As in SQL, case doesn't matter."""
