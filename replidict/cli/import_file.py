@@ -21,11 +21,11 @@ from replidict.cli.formats.json_files import duplicate_key
 from replidict.cli.formats.source import FileEntry, InvalidFile, read_chunks
 from replidict.cli.formats.sqlite_tables import is_database, open_table
 from replidict.cli.literals import utf8
-from replidict.cli.lock import connect_without_copy
 from replidict.cli.options import (
     INPUT_FILE,
     Protection,
     as_json_option,
+    connect_without_copy,
     connector,
     node_options,
     nodes_of,

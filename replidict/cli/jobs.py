@@ -9,11 +9,11 @@ import click
 
 from replidict.api.queues import JobCounts
 from replidict.api.scheduling.records import decode_record, described, records_of
-from replidict.cli.literals import for_scripts, hint_at_prefix, shown, utf8
-from replidict.cli.lock import connect_without_copy
+from replidict.cli.literals import hint_at_prefix, json_field, shown, utf8, value_cell
 from replidict.cli.options import (
     Protection,
     as_json_option,
+    connect_without_copy,
     connector,
     node_options,
     nodes_of,
@@ -113,7 +113,7 @@ def _list(client: Client, prefix: str, state: JobState | None, as_json: bool) ->
         print_json(result)
         return
     rows = [
-        (number, job.state, job.attempts, job.priority, _text(job.unique), _value(value), _text(job.error))
+        (number, job.state, job.attempts, job.priority, _text(job.unique), value_cell(value, 40), _text(job.error))
         for number, value, job in listed_jobs
     ]
     print_table(["number", "state", "attempts", "priority", "unique", "value", "error"], rows)
@@ -131,7 +131,7 @@ def _jobs_of(client: Client, prefix: str, state: JobState | None) -> Iterator[tu
 
 
 def _schedules(client: Client, prefix: str) -> list[dict[str, str | None]]:
-    """Describe the schedules. Each record is read by itself, because the node refuses a list with one bad value."""
+    """Describe the schedules. Each record is read by itself, because one bad value ends an older node's list."""
     records_prefix = records_of(prefix)
     parts = client.stream(msg.ListKeysRequest, records_prefix, after=None, limit=msg.PAGE_MAX, linearizable=False)
     keys = [key for part in parts for key in part.keys]
@@ -159,20 +159,8 @@ def _hint_at_queues(client: Client, prefix: str) -> None:
 
 def _for_scripts(number: int, value: bytes, job: msg.JobDetails) -> dict[str, object]:
     """Return the fields of `JobInfo`. If the value can't be shown, it is null, and `unshown` says why."""
-    fields: dict[str, object] = {"number": number, "value": None}
-    try:
-        fields["value"] = for_scripts(decode(value))
-    except (EncodingError, Failure) as error:
-        fields["unshown"] = str(error)
+    fields = {"number": number, **json_field("value", value)}
     return fields | {name: getattr(job, name) for name in ("state", "attempts", "priority", "unique", "error")}
-
-
-def _value(data: bytes) -> str:
-    """Format a value for the table. A value that can't be decoded may be the very reason why its job has failed."""
-    try:
-        return shortened(shown(decode(data)), 40)
-    except EncodingError:
-        return "(can't be decoded here)"
 
 
 def _text(text: str | None) -> str | None:

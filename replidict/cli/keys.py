@@ -18,6 +18,7 @@ from replidict.cli.literals import (
     from_input,
     hint_at_literal,
     hint_at_prefix,
+    json_field,
     literal_key_option,
     printed_option,
     read,
@@ -194,18 +195,9 @@ def increment(client: Client, key: str, by: str, literal_key: bool, as_json: boo
     encoded_key = encode_key(read(key, literal_key))
     result = client.request(msg.IncrementRequest, encoded_key, by=encode(amount), default=encode(0))
     if as_json:
-        print_json(_json_field("value", result.value))
+        print_json(json_field("value", result.value))
     else:
         click.echo(shown(decode(result.value), as_literal=True))
-
-
-def _json_field(name: str, data: bytes) -> dict[str, object]:
-    """Return `{name: value}` for JSON output. If the stored data can't be shown as JSON, the value is null, and an
-    extra member `unshown` gives the reason."""
-    try:
-        return {name: for_scripts(decode(data))}
-    except (EncodingError, Failure) as error:
-        return {name: None, "unshown": str(error)}
 
 
 def _once(_ctx: click.Context, _parameter: click.Parameter, given: tuple[str, ...]) -> str | None:
@@ -289,13 +281,10 @@ def keys(
     Keys are sorted by code point, and those that aren't strings come last.
     """
     encoded_after = None if after is None else encode_key(read(after, literal_key))
-    pairs = _decoded(_pages(connect, values, prefix, encoded_after, limit, linearizable=not local))
+    pairs = _decoded(_pages(connect, values, prefix, encoded_after, limit, linearizable=not local), as_json)
     is_empty = True
     if as_json:
-        listed: list[object] = []
-        for key, value in pairs:
-            json_key = for_scripts(key)
-            listed.append({"key": json_key, "value": for_scripts(value)} if values else json_key)
+        listed = [{"key": key, "value": value} if values else key for key, value in pairs]
         is_empty = not listed
         print_json({"entries" if values else "keys": listed})
     else:
@@ -307,14 +296,15 @@ def keys(
         hint_at_prefix(prefix, prefix.rstrip("*") or "no PREFIX")
 
 
-def _decoded(entries: Iterator[msg.EncodedEntry]) -> Iterator[tuple[Any, Any]]:
+def _decoded(entries: Iterator[msg.EncodedEntry], as_json: bool) -> Iterator[tuple[Any, Any]]:
     """Decode entries, and yield (key, value) pairs. The values are None if only keys were requested."""
     for entry in entries:
         key: Any = entry.key
         try:
             key = decode_key(entry.key)
-            yield key, None if entry.value is None else value_of(decode, key, entry.value)
-        except EncodingError as error:  # written by a later release or another codec, or uses an unknown time zone
+            value = None if entry.value is None else value_of(decode, key, entry.value)
+            yield (for_scripts(key), for_scripts(value)) if as_json else (key, value)
+        except (EncodingError, Failure) as error:  # such as another codec's value, or a NaN in JSON
             click.echo(f"Warning: skipped the key {brief(key)}: {error}", err=True)
 
 
@@ -410,7 +400,7 @@ def _for_scripts(event: EncodedEvent) -> dict[str, object]:
     result: dict[str, object] = {"kind": event.kind}
     for name, data in (("key", event.key), ("value", event.value), ("previous", event.previous)):
         if data is not None:
-            result |= _json_field(name, data)
+            result |= json_field(name, data)
     return result
 
 

@@ -39,6 +39,8 @@ from replidict.cli.formats.input_limits import (
     long_ints,
 )
 from replidict.cli.output import Failure, shortened
+from replidict.errors import EncodingError
+from replidict.fsm.values.codec import decode
 from replidict.fsm.values.decoding import MAX_DEPTH
 from replidict.fsm.values.printing import Json, literal, to_json
 from replidict.options import MiB
@@ -243,3 +245,20 @@ def for_scripts(value: Any) -> Json:
         return Json(to_json(value))
     except (TypeError, ValueError, RecursionError, NotImplementedError) as error:
         raise Failure(f"JSON can't represent {brief(value)}: {error}; leave out --json") from None
+
+
+def json_field(name: str, data: bytes) -> dict[str, object]:
+    """Return `{name: value}` for JSON output. If the stored data can't be shown as JSON, the value is null, and an
+    extra member `unshown` gives the reason."""
+    try:
+        return {name: for_scripts(decode(data))}
+    except (EncodingError, Failure) as error:
+        return {name: None, "unshown": str(error)}
+
+
+def value_cell(data: bytes, length: int = 60) -> str:
+    """Format a stored value for a table, even if it can't be decoded."""
+    try:
+        return shortened(shown(decode(data)), length)
+    except EncodingError:
+        return "(can't be decoded here)"

@@ -31,9 +31,8 @@ from replidict.api.internals import core_of
 from replidict.api.locks import Held, Lock, current_holders, is_held, lock_spec, renewed_at
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.cli.literals import shown, utf8
-from replidict.cli.local_node import LocalNode
-from replidict.cli.options import Protection, Seconds, node_options, nodes_of, reachable
-from replidict.cli.output import LOST, NO_ANSWER, Failure, as_unreachable
+from replidict.cli.options import Protection, Seconds, connect_without_copy, node_options, nodes_of
+from replidict.cli.output import LOST, NO_ANSWER, Failure
 from replidict.errors import LockLost, NotCommitted, OutcomeUnknown, ReadTimeout
 from replidict.options import CLOCK_DRIFT
 from replidict.runtime.operating_system import SECONDS_MAX, acquire_polling
@@ -143,17 +142,6 @@ def lock(
     if group.was_interrupted:
         _die_of_sigint(with_job=group.was_interrupted_by_terminal)
     raise click.exceptions.Exit(status)
-
-
-def connect_without_copy(
-    nodes: list[str] | LocalNode, timeout: float, protection: Protection
-) -> ReplicatedDict[Any, Any]:
-    """Connect to a cluster for a command that needs more than single requests."""
-    nodes = reachable(nodes, timeout, protection)
-    if isinstance(nodes, LocalNode):
-        return nodes.open(timeout)
-    with as_unreachable():
-        return ReplicatedDict.connect(nodes, timeout=timeout, copy=False, **protection)
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from click.core import ParameterSource
 from typing_extensions import override
 
 from replidict.addresses import is_loopback, member_of, split_address
-from replidict.cli.output import Failure, require_stdout
+from replidict.cli.output import Failure, as_unreachable, require_stdout
 from replidict.client.rpc import Client, first_current
 from replidict.errors import OutcomeUnknown, ReplidictError
 from replidict.messages import client_messages as msg
@@ -30,6 +30,7 @@ from replidict.text import printable
 from replidict.token_keys import PREFIX, parse_token
 
 if TYPE_CHECKING:
+    from replidict.api.replicated_dict import ReplicatedDict
     from replidict.cli.local_node import LocalNode
 
 
@@ -327,15 +328,29 @@ def reachable(nodes: list[str] | LocalNode, timeout: float, protection: Protecti
     return nodes if address is None else [address]
 
 
-def connector(node: str, timeout: float, protection: Protection) -> Callable[..., Client]:
-    """Return a function that connects to the node that the user chose, or to the address that it is given."""
+def connect_without_copy(
+    nodes: list[str] | LocalNode, timeout: float, protection: Protection
+) -> ReplicatedDict[Any, Any]:
+    """Connect to a cluster for a command that needs more than single requests."""
+    from replidict.api.replicated_dict import ReplicatedDict  # the other commands start faster without it
+
+    nodes = reachable(nodes, timeout, protection)
+    if not isinstance(nodes, list):
+        return nodes.open(timeout)
+    with as_unreachable():
+        return ReplicatedDict.connect(nodes, timeout=timeout, copy=False, **protection)
+
+
+def connector(node: str, timeout: float, protection: Protection, *, quiet: bool = False) -> Callable[..., Client]:
+    """Return a function that connects to the node that the user chose, or to the address that it is given.
+    `quiet` hides the progress of a node that has to be started."""
     nodes = reachable(nodes_of(node), timeout, protection)
     if isinstance(nodes, list):
         return _network_connector(nodes, timeout, protection)
 
     def connect(to: str | None = None) -> Client:
         if to is None:
-            return nodes.connect(timeout)
+            return nodes.connect(timeout, quiet=quiet)
         if to == str(nodes.path):
             return nodes.reconnect(timeout)
         return _network_connector([to], timeout, protection)()

@@ -154,7 +154,7 @@ def _zone_of(timezone: object) -> dt.tzinfo:
         return UTC
     try:
         return ZoneInfo(timezone)
-    except (LookupError, ValueError, OSError):
+    except Exception:  # noqa: BLE001 -- `ZoneInfo` imports parts of the name from tzdata, which can fail in many ways
         reraise_signal()
         raise ValueError(
             f"timezone={brief(timezone)}: this machine knows no such time zone. Give a name such as 'Europe/Berlin'. "

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from replidict.api.scheduling.due_times import DueTimes
+from replidict.api.scheduling.due_times import DueTimes, zone_in
 
 
 def utc(text):
@@ -126,3 +126,9 @@ def test_a_bad_definition_is_refused(arguments, message):
 def test_every_documented_form(cron, expected):
     """The lowest version of cronsim that `pyproject.toml` allows must pass this too."""
     assert DueTimes(cron, None).after(utc("2027-01-05 10:00")) == utc(expected)
+
+
+@pytest.mark.parametrize("name", ["Mars/" * 600 + "Olympus", "__init__/x", "Europe", "\0"], ids=range(4))
+def test_a_record_with_an_odd_zone_is_shown_in_utc(name):
+    """Any program can overwrite its schedule's record, which must not stop the status page or `replidict jobs`."""
+    assert zone_in(f"0 3 * * * ({name})") is UTC
