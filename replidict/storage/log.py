@@ -1,4 +1,12 @@
-"""Keeps the Raft log in SQLite, with the most recent entries also in memory."""
+"""Keeps the Raft log in SQLite, with the most recent entries also in memory.
+
+Rules:
+
+1. The log has all entries from `start.index + 1` to `last_index`, without gaps.
+2. Changes are visible immediately, and durable after the store's next commit. `durable_index` is the index of the
+   last entry on disk.
+3. An entry is dropped from memory only after this node has applied it. So most reads of the log don't need the disk.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +20,6 @@ from typing import TypeAlias
 from replidict.messages.peer_messages import Entry
 from replidict.storage import schema
 from replidict.storage.schema import Damage, LogStart, checked, has_large, log_crc
-
-# -- cached log -------------------------------------------------------------------------------------------------------
-#
-# The Raft log. All entries are in SQLite, and the most recent ones are also in memory.
-#
-# Rules:
-#
-# 1. The log has all entries from `start.index + 1` to `last_index`, without gaps.
-# 2. Changes are visible immediately, and durable after the store's next commit. `durable_index` is the index of the
-#    last entry on disk.
-# 3. An entry is dropped from memory only after this node has applied it. So most reads of the log don't need the disk.
-
 
 MEMORY_BYTES = 8 * 1024 * 1024
 """The size limit of the entries cached in memory for slightly lagging followers, in bytes. Above this limit, applied

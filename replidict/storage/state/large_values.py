@@ -1,4 +1,17 @@
-"""Stores each large value once, although both the log and the state table contain it."""
+"""Stores each large value once, although both the log and the state table contain it.
+
+Rules:
+
+1. A large value is cut out of the command in its log row and becomes a row of `large_value`. The `id` of that row
+   identifies the log entry. `at` is the offset in the shortened command at which the value was cut out.
+2. If a row of the state table refers to a large value, its own column `value` is empty, and a row of `large_state`
+   has the id of the large value. At most one row of the state table refers to each large value.
+3. A large value is deleted once neither the log nor the state table refers to it. It is written and deleted in the
+   same transactions as the rows that refer to it, so the tables stay consistent even after a crash.
+4. The checksum of a row covers its large values, too.
+5. Only a node's own file stores large values separately, and only from format 3 on. Rows in memory, messages,
+   snapshots and backups contain their large values, and digests are computed from such complete rows.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +25,13 @@ from replidict.fsm.outcomes import Changes
 from replidict.storage.log import ENTRY_BITS, LAST_ENTRY, CachedLog, LogRow, ids
 from replidict.storage.schema import FileFormat, has_large, put
 
-# -- rows with large values -------------------------------------------------------------------------------------------
-#
-# Reads rows of the state table. The query fills in the large values, which are stored separately, just as `log_rows`
-# does for the log.
-
-
 StateRow: TypeAlias = tuple[int, bytearray, bytearray, int, int]
 """(position, key, value, revision, crc)"""
 
 
 def state_rows(file_format: int, database: str = "main") -> str:
-    """Return a SELECT statement that reads (position, key, value, revision, crc) from the state table. The caller may
-    append WHERE and ORDER BY clauses, which must refer to the position as `s.position`."""
+    """Return a SELECT statement that reads (position, key, value, revision, crc) from the state table, with the large
+    values filled in. The caller may append WHERE and ORDER BY clauses, which must call the position `s.position`."""
     table = f"{database}.state AS s"
     if not has_large(file_format):
         return f"SELECT s.position AS position, key, value, revision, crc FROM {table}"
@@ -33,23 +40,6 @@ def state_rows(file_format: int, database: str = "main") -> str:
         f"FROM {table} LEFT JOIN {database}.large_state AS r ON r.position = s.position "
         f"LEFT JOIN {database}.large_value AS l ON l.id = r.id"
     )
-
-
-# -- large values -----------------------------------------------------------------------------------------------------
-#
-# Stores each large value once. The log and the state table refer to it.
-#
-# Rules:
-#
-# 1. A large value is cut out of the command in its log row and becomes a row of `large_value`. The `id` of that row
-#    identifies the log entry. `at` is the offset in the shortened command at which the value was cut out.
-# 2. If a row of the state table refers to a large value, its own column `value` is empty, and a row of `large_state`
-#    has the id of the large value. At most one row of the state table refers to each large value.
-# 3. A large value is deleted once neither the log nor the state table refers to it. It is written and deleted in the
-#    same transactions as the rows that refer to it, so the tables stay consistent even after a crash.
-# 4. The checksum of a row covers its large values, too.
-# 5. Only a node's own file stores large values separately, and only from format 3 on. Rows in memory, messages,
-#    snapshots and backups contain their large values, and digests are computed from such complete rows.
 
 
 LARGE_BYTES = 16 * 1024
