@@ -22,8 +22,6 @@ from replidict.text import counted
 
 # -- logging thread ---------------------------------------------------------------------------------------------------
 #
-# Passes the log records of this package's threads to the logging handlers, in a separate thread.
-#
 # A logging handler holds a lock while it runs. If a handler waited for the dict while the node's thread waited for that
 # lock, the two threads would deadlock. So a node's threads never call handlers. The program's own threads log as usual.
 #
@@ -164,8 +162,6 @@ def _write(line: _Line) -> None:
 
 
 # -- log throttle -----------------------------------------------------------------------------------------------------
-#
-# `LogThrottle`: limits the number of log lines about each subject, such as a peer, and logs how many were left out.
 
 
 logger = Logger(__name__)

@@ -341,16 +341,14 @@ def await_exit(thread: threading.Thread) -> None:
 
 
 # -- pending call -----------------------------------------------------------------------------------------------------
-#
-# `Call`: a function that another thread runs, and its outcome. It is like a `concurrent.futures.Future` without a lock,
-# so signal handlers can use it.
 
 
 Returned = TypeVar("Returned")
 
 
 class Call(Generic[Returned]):
-    """A function that another thread will run, and its outcome."""
+    """A function that another thread will run, and its outcome. It is like a `concurrent.futures.Future` without a
+    lock, so signal handlers can use it."""
 
     __slots__ = ("_begun", "_done", "_error", "_function", "_over", "_returned", "_withdrawn")
 

@@ -1,7 +1,5 @@
 """Inspects the disk of a stopped node.
 
-A node's *pins* are what it has stored about its peers by itself, such as their ids and latest addresses.
-
 Rules:
 
 1. No file is changed (see `reading_database`).
@@ -344,7 +342,7 @@ def _state(
 
 
 def _pins(db: sqlite3.Connection) -> schema.Pins:
-    """Return what the node has found out about its peers, or nothing if that row is damaged."""
+    """Return what the node has found out about its peers, such as their ids, or nothing if that row is damaged."""
     try:
         rows = db.execute("SELECT name, data FROM fact WHERE name = 'pins'")
         pins: schema.Pins = schema.read_metadata(rows)["pins"]

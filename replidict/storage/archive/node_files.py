@@ -3,9 +3,6 @@
 `snapshots/` has the automatic snapshots. `history/ID/` has the segments of the log, and the file `committed`. The
 newest entries are only in the node's Raft log. `ID` is the node's first id, so that the history of an earlier node in
 the same directory is never continued. The file `archive-location` says where the node uploads to.
-
-The log's rows can't say whether the last of them are committed. So before it applies entries, a node notes their index
-in `committed`, which is mapped into memory and costs no system call.
 """
 
 from __future__ import annotations

@@ -16,11 +16,7 @@ from replidict.storage.archive.timeline import SKEW
 
 
 def older_than(files: Files, seconds: float, now: float) -> list[SnapshotFile]:
-    """Return the snapshots that were complete at least this many seconds ago, oldest first.
-
-    The longest pause between two files after a snapshot doesn't count towards its age, because the clock may just have
-    jumped ahead.
-    """
+    """Return the snapshots that were complete at least this many seconds ago by the rules above, oldest first."""
     old_snapshots: list[SnapshotFile] = []
     longest_pause = 0
     next_time: int | None = None
