@@ -161,14 +161,8 @@ _LAST_STEPS = 1.0
 
 _names: dict[int, str] = {}
 _stepping: set[int] = set()  # the threads that run nodes
-
-
-def _forget() -> None:
-    _names.clear()
-    _stepping.clear()
-
-
-in_forked_child(_forget)
+in_forked_child(_names.clear)
+in_forked_child(_stepping.clear)
 
 
 def in_own_thread() -> bool:
