@@ -31,6 +31,7 @@ import msgspec
 from replidict.options import Options
 from replidict.runtime.operating_system import BINARY
 from replidict.signals import ignoring, reraise_signal
+from replidict.storage.atomic_files import remove
 from replidict.storage.store import Store
 from replidict.version import __version__
 
@@ -186,8 +187,7 @@ class LastRun:
             finally:
                 os.close(descriptor)
         except OSError:
-            with ignoring(OSError):  # if this fails, too, the node can't store any more entries either
-                self._path.unlink()
+            remove(self._path)  # if this fails, too, the node can't store any more entries either
             reraise_signal()
 
 
