@@ -393,14 +393,9 @@ def _state_at_time(source: Contents, when: dt.datetime, codec: Codec, progress: 
 
 def _ambiguity(source: Contents, ends: list[int], when: dt.datetime, codec: Codec) -> HistoryLost | None:
     """Return an error that names the revisions at these indexes, or None if they are all the same."""
-    revisions: set[int] = set()
-    is_complete = True
-    for index in ends:
-        base = _base_for(source, index)
-        if base is None:
-            is_complete = False
-        else:
-            revisions.add(_revision_at(source, base, index, codec))
+    bases = {index: _base_for(source, index) for index in ends}
+    revisions = {_revision_at(source, base, index, codec) for index, base in bases.items() if base is not None}
+    is_complete = None not in bases.values()
     if not revisions or (is_complete and len(revisions) == 1):
         return None
     choices = [f"revision {each}" for each in sorted(revisions)]
