@@ -138,13 +138,10 @@ def _if_ahead(marks: list[Stamped], plausible: list[int]) -> set[int]:
 
 def _cuts(marks: list[Stamped], trusted: set[int], seconds: float, now: float) -> set[int]:
     """Return the position of the first stamp that may be later than a time, and that of the first one that is."""
-    first: int | None = None
-    for at, (earliest, latest) in enumerate(_bounds(marks, trusted, now)):
-        if first is None and latest > seconds:
-            first = at
-        if first is not None and earliest > seconds:
-            return {first, at}
-    return {len(marks)} if first is None else {first, len(marks)}
+    bounds = list(_bounds(marks, trusted, now))
+    first_possible = next((at for at, (_, latest) in enumerate(bounds) if latest > seconds), len(marks))
+    first_certain = next((at for at, (earliest, _) in enumerate(bounds) if earliest > seconds), len(marks))
+    return {first_possible, first_certain}
 
 
 def _bounds(marks: list[Stamped], trusted: set[int], now: float) -> Iterator[tuple[float, float]]:
