@@ -238,18 +238,20 @@ def withdraw(held: Held) -> None:
     held._copy.locks.withdraw(held._request)
 
 
-def write_and_release(waiter: Waiter, held: Held, prepared: Prepared, seconds: float) -> Steps[cmd.Result]:
-    """Make a write, and release a lock right behind it, so that the next holder waits for only one commit. The lock is
-    still renewed while the write waits. After an exception, the caller must `withdraw` it."""
-    request = held._request
-    request.finishing = True
-    ending = held._copy.leases.retried_write(request.ending())
+def write_and_release(waiter: Waiter, locks: list[Held], prepared: Prepared, seconds: float) -> Steps[cmd.Result]:
+    """Make a write, and release locks right behind it, so that the next holder waits for only one commit. The locks are
+    still renewed while the write waits. After an exception, the caller must `withdraw` them."""
+    for held in locks:
+        held._request.finishing = True
+    endings = [held._copy.leases.retried_write(held._request.ending()) for held in locks]
     try:
-        result = yield from waiter.write(prepared, seconds, then=ending)
+        result = yield from waiter.write(prepared, seconds, then=endings)
     except BaseException:
-        ending.abandoned = True  # or their batch would be sent again, however late
+        for ending in endings:
+            ending.abandoned = True  # or their batch would be sent again, however late
         raise
-    held._copy.locks.forget(request)
+    for held in locks:
+        held._copy.locks.forget(held._request)
     return result
 
 

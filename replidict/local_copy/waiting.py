@@ -18,7 +18,7 @@ Rules:
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, suppress
 from contextvars import ContextVar
 from math import inf
@@ -96,7 +96,7 @@ class Waiter(ABC):
         """Handle a write whose caller was interrupted or cancelled: drop it, or leave it pending. `seconds` is the
         write's timeout."""
 
-    def write(self, prepared: Prepared, seconds: float, then: Write | None = None) -> Steps[cmd.Result]:
+    def write(self, prepared: Prepared, seconds: float, then: Sequence[Write] = ()) -> Steps[cmd.Result]:
         """Submit a write, and return its result. Raises `NotCommitted` or `OutcomeUnknown` if there is no result within
         `seconds`. `then` is applied after the write, usually in the same commit, and even if the write is refused."""
         copy = self.copy
@@ -113,10 +113,10 @@ class Waiter(ABC):
         write = Write(prepared.operation, prepared.size, self.wake, prepared.before, seconds)
         deadline = copy.clock() + seconds
         try:
-            copy.proposals.submit(write, later=then is not None)
-            if then is not None:
+            copy.proposals.submit(write, later=bool(then))
+            for each in then:
                 with suppress(ReplidictError):  # the node has stopped, which also answers `write`
-                    copy.proposals.submit(then)
+                    copy.proposals.submit(each, later=each is not then[-1])
             woken = yield seconds
             while woken and not write.answered:  # the wake-up was left over from an earlier wait
                 woken = yield max(deadline - copy.clock(), 0.0)

@@ -8,6 +8,7 @@ import sys
 import threading
 from collections import Counter
 from contextlib import AsyncExitStack
+from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
@@ -15,14 +16,27 @@ from textwrap import indent
 
 import pytest
 
-from replidict import EncodingError, LockTimeout, LostChangeWarning, OutcomeUnknown, ReplidictError, TransactionConflict
+from replidict import (
+    EncodingError,
+    LockTimeout,
+    LostChangeWarning,
+    OutcomeUnknown,
+    ReplicatedDict,
+    ReplidictError,
+    TransactionConflict,
+)
 from replidict.fsm import commands as cmd
+from replidict.fsm.access.rights import lock_of
+from replidict.node.serving.effect_feed import TRANSACT_LOCKS_MAX
 from replidict.testing import Cluster, fail_next
 from tests.support.aio import in_a_loop, never_blocks_a_loop
-from tests.support.clusters import STEADY, wait_until
+from tests.support.clusters import STEADY, alone, free_addresses, wait_until
 from tests.support.concurrency import in_threads
 from tests.support.internals import copy_of
 from tests.support.line_interrupts import interrupt_at_line
+
+LONG = "long/" * 12
+"""The keys that begin with this have the same `lock_of`."""
 
 
 @dataclass
@@ -353,13 +367,14 @@ async def test_a_nested_edit_is_refused(d):
 
 
 @pytest.mark.usefixtures("long_turns")
-def test_the_lock_is_released_once(d):
+@pytest.mark.parametrize(("key", "locks"), [(LONG[:-1], 1), (("a", 1), 1), (LONG, 2)])
+def test_the_lock_is_released_once(d, key, locks):
     """The release follows the write. A second one at the end of the block would cost another commit."""
     submitted = []
-    with d.edit("list", []) as items:
+    with d.edit(key, []) as items:
         items.append(1)
         copy_of(d).proposals.intercept = lambda write: submitted.append(type(write.operation))
-    assert submitted == [cmd.Transact, cmd.ReleaseLock]
+    assert submitted == [cmd.Transact] + [cmd.ReleaseLock] * locks
     wait_until(lambda: not d.locks(), "the lock is released")
 
 
@@ -399,19 +414,21 @@ def test_an_edit_that_has_timed_out_is_not_sent_again(d, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("long_turns")
-def test_ctrl_c_while_an_edit_is_stored_passes_the_turn_on(d):
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("key", [LONG, "list"])
+def test_ctrl_c_while_an_edit_is_stored_passes_the_turn_on(d, key):
     """Wherever Ctrl-C arrives after the block, the next edit gets its turn, and no late write conflicts with it."""
     for point in count():
-        d["list"] = []
-        edit = d.edit("list")
+        d[key] = []
+        edit = d.edit(key)
         edit.__enter__().append("first")
         was_interrupted = interrupt_at_line(point, partial(edit.__exit__, None, None, None))
-        with d.edit("list") as items:
+        with d.edit(key) as items:
             items.append("second")
         if not was_interrupted:
             break
-        assert d["list"] in (["second"], ["first", "second"])
-    assert d["list"] == ["first", "second"]
+        assert d[key] in (["second"], ["first", "second"])
+    assert d[key] == ["first", "second"]
 
 
 @pytest.mark.slow
@@ -436,3 +453,155 @@ def test_six_writers_on_three_nodes_lose_nothing_when_the_leader_is_killed():
         in_threads(*writers, lambda: halfway.wait(60) and nodes.kill(leader))
         assert Counter(followers[0].get("list", linearizable=True)) == runs
     assert list(runs.values()) == [1] * 60
+
+
+# -- long keys --------------------------------------------------------------------------------------------------------
+
+
+async def append(d, key, item):
+    async with d.aio.edit(key, [], timeout=10) as items:
+        items.append(item)
+
+
+async def queued(d, coroutine):
+    """Start a task, and return it once it waits for a lock."""
+    task = asyncio.create_task(coroutine)
+    await asyncio.to_thread(wait_until, lambda: any(each.waiters for each in d.locks()), "it waits")
+    return task
+
+
+SIMILAR_KEYS = {
+    "str": (LONG + "a", LONG + "b"),
+    "uncut": (LONG, LONG + "$"),
+    "spaces": (LONG + " ", LONG + "  "),
+    "escaped": (LONG + "\ud800'", LONG + "\ud801'"),
+    "longest": ("x" * 977 + "a", "x" * 977 + "b"),
+    "bytes": (b"a".center(99), b"b".center(99)),
+    "tuple": ((*range(6), "a"), (*range(6), "b")),
+    "frozenset": (frozenset(range(7)), frozenset(range(8))),
+    "int": (10**60 + 10**30, 10**60),
+    "huge": (2**3000, 2**3000 + 1),
+}
+
+
+@pytest.mark.usefixtures("long_turns")
+@pytest.mark.parametrize("kind", SIMILAR_KEYS)
+@in_a_loop
+async def test_edits_of_different_keys_do_not_take_turns(d, kind):
+    """An edit runs during that of another key, even if the keys are the same when they are shortened."""
+    one, other = SIMILAR_KEYS[kind]
+    assert lock_of(one) == lock_of(other)
+    async with d.aio.edit(one, []) as items:
+        await asyncio.create_task(append(d, other, 2))
+        items.append(1)
+    assert d.snapshot() == {one: [1], other: [2]}
+
+
+@pytest.mark.usefixtures("long_turns")
+@pytest.mark.parametrize("keys", [[LONG] * 2, ["x" * 979] * 2, ["\0" * 300] * 2, [(1, LONG), (1.0, LONG)]])
+@in_a_loop
+async def test_edits_of_one_long_key_take_turns(d, keys):
+    """That includes a key that is too long for a lock's name, and equal keys of different types."""
+    async with d.aio.edit(keys[0], []) as items:
+        second = await queued(d, append(d, keys[1], 2))
+        items.append(1)
+    await second
+    assert d[keys[0]] == [1, 2]
+
+
+@pytest.mark.usefixtures("long_turns")
+def test_tokens_with_long_prefixes_edit_at_the_same_time(tmp_path):
+    """A token may take both locks of its key, and doesn't see the rest of another token's key."""
+    [address] = free_addresses(1)
+    connect = partial(ReplicatedDict.connect, address, timeout=60)
+    with (
+        ReplicatedDict(tmp_path, address=address, secret="s" * 32, timeout=60) as node,
+        connect(token=node.create_token("shop", write=LONG + "shop")) as shop,
+        connect(token=node.create_token("mail", write=LONG + "mail")) as mail,
+        shop.edit(LONG + "shop", []),
+        mail.edit(LONG + "mail", [], timeout=10),
+    ):
+        assert not any("shop" in each.name for each in mail.locks())
+
+
+@pytest.mark.usefixtures("long_turns")
+@in_a_loop
+async def test_transact_waits_for_the_edit_of_a_long_key(d):
+    """A blocking edit of a similar key works until `transact` waits. Then it fails at once, because it would wait
+    behind `transact` for the task that it blocks. A nested edit is refused, so it can't deadlock either."""
+
+    async def edit_blocking():
+        with d.edit(LONG + "b", []):
+            pass
+
+    async with d.aio.edit(LONG + "a", []) as items:
+        await asyncio.create_task(edit_blocking(), context=Context())
+        transaction = await Context().run(asyncio.create_task, queued(d, d.aio.transact(replace, LONG + "a")))
+        with pytest.raises(LockTimeout, match="another task"):
+            await asyncio.create_task(edit_blocking(), context=Context())
+        with pytest.raises(ReplidictError, match="inside another edit"):
+            await append(d, LONG + "b", 2)
+        items.append(1)
+    await transaction
+    assert d[LONG + "a"] == [0]
+
+
+@pytest.mark.usefixtures("long_turns")
+@in_a_loop
+async def test_many_edits_do_not_hide_their_common_lock_from_transact(tmp_path):
+    """A process without a copy is told only a few names of locks. Those for whole keys are not among them."""
+    all_have_turns = asyncio.Barrier(TRANSACT_LOCKS_MAX)
+
+    async def edit(number):
+        async with d.aio.edit(f"{LONG}{number}", []), asyncio.timeout(10), all_have_turns:
+            assert list(copy_of(d).lock_names) == [lock_of(LONG)]
+
+    with alone(tmp_path, "connected-none", timeout=60) as d:
+        await asyncio.gather(*map(edit, range(TRANSACT_LOCKS_MAX)))
+
+
+@pytest.mark.usefixtures("long_turns")
+@in_a_loop
+async def test_a_lease_that_is_lost_between_the_two_locks_costs_neither(d):
+    """An edit that loses its lease while it waits for the second lock holds both when its block runs."""
+
+    async def locks_in_block():
+        async with d.aio.edit(LONG, []):
+            return sorted((each.name for each in d.locks()), key=len)
+
+    common, own = await locks_in_block()
+    async with d.aio.lock(own, ttl=600):
+        edit = await queued(d, locks_in_block())
+        [request] = copy_of(d).locks.requests_for(common)
+        copy_of(d).leases.expire(request.lease, "the test says so")
+    assert await edit == [common, own]
+
+
+@pytest.mark.usefixtures("long_turns")
+@in_a_loop
+async def test_an_edit_that_gives_up_between_the_two_locks_releases_the_first(d):
+    """No lock stays behind if the wait for the second lock is cancelled or times out."""
+
+    async def edit_impatiently():
+        async with d.aio.edit(LONG, [], timeout=0.05):
+            pytest.fail("the block has run")
+
+    async with d.aio.edit(LONG, []):
+        cancelled = await queued(d, append(d, LONG, 1))
+        cancelled.cancel()
+        errors = await asyncio.gather(cancelled, edit_impatiently(), return_exceptions=True)
+    assert [*map(type, errors)] == [asyncio.CancelledError, LockTimeout] and not copy_of(d).locks.asked
+    wait_until(lambda: not d.locks(), "the locks are released")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.usefixtures("long_turns")
+def test_ctrl_c_while_an_edit_takes_two_locks_leaves_neither(d):
+    """Wherever Ctrl-C arrives before the block, both locks are released."""
+    for point in count():
+        edit = d.edit(LONG, [])
+        if not interrupt_at_line(point, edit.__enter__):
+            break
+        d["after"] = point  # applied after the edit's requests
+        wait_until(lambda: not d.locks(), "the locks are released")
+    edit.__exit__(None, None, None)
