@@ -10,7 +10,7 @@ import warnings
 from asyncio import CancelledError
 from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -77,6 +77,9 @@ async def ended(
             cancellation = error
             if on_cancel is not None:
                 on_cancel()
+    if future.cancelled():
+        with suppress(CancelledError):
+            future.result()  # makes a task drop its error, whose traceback is a reference cycle with the task's owner
     if cancellation is not None:
         raise cancellation
 

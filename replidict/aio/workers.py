@@ -118,6 +118,7 @@ class Worker(BaseWorker):
                 await waiter.run(self._settle(had_jobs))
                 await asyncio.wait(tasks, timeout=self._core.timeout)
             finally:
+                self._job_tasks.clear()  # breaks a reference cycle
                 self._note_end()
 
     async def _run(self, slot: Slot) -> None:

@@ -52,7 +52,6 @@ class Answers:
         self._known: dict[bytes, Answer] = {}
         self.missing: Query | None = None
         """The query that has ended the body, or None."""
-        self._reads: ReadSet | None = None  # those of the previous run
 
     def ask(self, query: Query, seconds: float | None = None) -> Answer:
         """Return the answer to a query, or raise `Unanswered`."""
@@ -61,13 +60,6 @@ class Answers:
             self.missing = self.missing or query
             raise Unanswered(query)
         return answer
-
-    def changed_between_runs(self, reads: ReadSet) -> list[Hashable] | None:
-        """Take the reads of a run that was ended, and compare them with those of the previous run. The result is as for
-        `ReadSet.changed`."""
-        earlier = self._reads
-        self._reads = reads
-        return None if earlier is None else reads.changed_since(earlier)
 
     def fetch(self, waiter: Waiter, seconds: float, is_late: bool) -> Steps[None]:
         """Get the missing answer within `seconds`. If the transaction `is_late`, it gets only a few answers, so that a

@@ -39,6 +39,7 @@ from replidict.fsm.access.rights import (
 )
 from replidict.fsm.locks import EXCLUSIVE
 from replidict.local_copy.locks import HELD, LockRequest, LockRequests, LockSpec
+from replidict.local_copy.proposals import do_nothing
 from replidict.local_copy.waiting import Steps, Waiter
 
 LOCK_TTL = 2.0
@@ -121,8 +122,9 @@ class Line:
         self._locks.ask(request, spec, wait=True)
 
     def _release(self) -> None:
-        if self._request is not None:
-            self._locks.withdraw(self._request)
+        if (request := self._request) is not None:
+            self._locks.withdraw(request)
+            request.woken = do_nothing  # breaks a reference cycle
 
     def _wake_first(self) -> None:
         for waiter in self._waiters[:1]:

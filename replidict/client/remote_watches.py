@@ -115,7 +115,7 @@ class RemoteWatches:
     @property
     def count(self) -> int:
         """The number of open watches."""
-        return sum(not each.cursor.closed for each in list(self._histories.values()))
+        return sum(not cursor.closed for each in list(self._histories.values()) for cursor in list(each.waiters.opened))
 
     def take_new(self) -> list[msg.Watched]:
         """Describe the new watches for the node."""
@@ -140,8 +140,10 @@ class RemoteWatches:
     def take_closed(self) -> list[int]:
         """Forget the watches that were closed, and return the numbers of those that the node knows."""
         closed = {number: history for number, history in list(self._histories.items()) if history.cursor.closed}
-        for number in closed:
+        for number, history in closed.items():
             del self._histories[number]
+            del history.cursor  # the cursor refers to its history, so both links back to it would be reference cycles
+            history.waiters.settle()
         keep_only(self.new, lambda number: number in self._histories)
         return [number for number, history in closed.items() if history.is_described]
 
@@ -184,4 +186,4 @@ class RemoteWatches:
     def wake_all(self) -> None:
         """Wake all readers, because no further change will arrive."""
         for history in list(self._histories.values()):
-            history.cursor.wake()
+            history.waiters.wake_all()

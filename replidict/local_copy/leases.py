@@ -39,6 +39,7 @@ from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy.interfaces import Consensus
 from replidict.local_copy.proposals import Proposals, Write, refusal_in, result_of
+from replidict.local_copy.proposals import do_nothing as do_nothing
 from replidict.options import CLOCK_DRIFT
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import with_keep_alive
@@ -75,10 +76,6 @@ OWNER = 0
 
 REUSE_BEFORE = 0.5
 """An idle lease can be reused until this fraction of its ttl has passed since the last renewal."""
-
-
-def do_nothing(*_: object) -> None:
-    """The callback of a caller that doesn't need to be notified."""
 
 
 Users: TypeAlias = dict[int, Callable[[str], object]]
@@ -266,6 +263,7 @@ class HeldLeases:
             return False
         lease.why = why
         lease.lost.set()
+        lease.on_acknowledged = do_nothing  # breaks a reference cycle
         if self._shared.get(lease.ttl) is lease:
             self._shared.pop(lease.ttl, None)
         # Pop the callbacks one by one, so that each is called once, even if other threads add or remove some.

@@ -125,6 +125,10 @@ _VALUE_TYPES = {bytes, list}
 """The types of results that contain values."""
 
 
+def do_nothing(*_: object) -> None:
+    """The callback of a caller that doesn't need to be notified."""
+
+
 class Write:
     """A write that is queued, in flight or answered. The node's thread sets `result` or `error`, and then calls `done`.
 
@@ -379,9 +383,10 @@ class Proposals:
     def recall(self, write: Write | None) -> bool:
         """Try to take a write back. Returns True if it was never sent, and so will never be applied. Returns False if
         it was sent or is None: the caller must then undo its effect with another write."""
-        if write is None or write.sent:
+        if write is None or write.sent or not self._abandon(write):
             return False
-        return self._abandon(write)
+        write.done = do_nothing  # breaks a reference cycle
+        return True
 
     def _abandon(self, write: Write) -> bool:
         """Mark a write as abandoned, and remove it from the queue. Returns True if it was never sent."""
@@ -895,6 +900,7 @@ class Proposals:
             write.result = result
             write.answered = True
             write.done()
+            write.done = do_nothing  # most callbacks refer to their write, which is a reference cycle
         if self._queue:
             self._note_backlog(batch)  # for congestion control
 

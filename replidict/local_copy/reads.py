@@ -29,6 +29,7 @@ from math import inf
 from replidict.errors import ReplidictError, raise_copy
 from replidict.fsm.coordination import CoordinationState
 from replidict.local_copy.interfaces import Consensus
+from replidict.local_copy.proposals import do_nothing
 from replidict.messages.effects import Answer, Row
 from replidict.messages.queries import Query, encode_query
 from replidict.signals import reraise_signal
@@ -60,6 +61,7 @@ class Read:
         self.error = error
         self.answered = True
         self.done()
+        self.done = do_nothing  # the callback may refer to this read, which is a reference cycle
 
 
 class QueryRead(Read):

@@ -263,6 +263,7 @@ class OwnThread:
                 threading.stack_size(STACK_BYTES)
                 if in_node_thread():
                     _thread.start_new_thread(self._run, ())  # `Thread.start` takes locks, which could deadlock
+                    vars(self._thread).pop("_target", None)  # breaks a reference cycle, as `Thread.run` would
                 else:
                     claimed[0].start()
             finally:

@@ -23,6 +23,7 @@ from types import ModuleType
 import pytest
 
 from replidict import ReplicatedDict, ReplidictError
+from replidict.fsm.access.rights import lock_of
 from replidict.fsm.clock import Deadlines
 from replidict.fsm.digest import StateDigest
 from replidict.fsm.key_index import KeyIndex
@@ -44,7 +45,7 @@ from tests.support.clusters import (
     set_timeout,
     wait_until,
 )
-from tests.support.every_call import PREFIXES, USES, administration, do, name, run_without_loop, ttl
+from tests.support.every_call import PREFIXES, USES, administration, blocks, do, name, run_without_loop, ttl
 from tests.support.internals import copy_of
 from tests.support.tiers import EFFORT
 
@@ -159,6 +160,53 @@ def test_calls_that_succeed(tmp_path, kind, monkeypatch):
                     loop.run(use(d.aio, n)) if n % 4 < 2 else run_without_loop(use(d, n))
 
         assert_steady([d, node], repeat)
+
+
+async def contended_transaction(d, n):
+    """Run a transaction that has to take its key's lock."""
+    lock = getattr(d, "sync", d).lock(lock_of(name(n)), ttl=60)
+
+    def release():
+        wait_until(lambda: copy_of(getattr(d, "sync", d)).locks.lines, "the transaction waits")
+        lock.release()
+
+    lock.acquire()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(release)
+        await do(d.transact(lambda t: t.set(name(n), t.get(name(n)))))
+    await do(d.delete(name(n)))
+
+
+def cyclic_garbage(work):
+    """Run `work`, and count the objects that only the garbage collector could free, by function or class."""
+    gc.collect()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        work()
+        gc.collect()
+        return Counter(each.__qualname__ if inspect.isroutine(each) else type(each).__name__ for each in gc.garbage)
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
+
+
+@pytest.mark.slow
+def test_calls_that_succeed_leave_no_reference_cycles(any_dict):
+    """A program that has turned off the garbage collector doesn't grow, whether it uses threads or coroutines."""
+
+    def use_everything():
+        for use in [*USES, administration, blocks, contended_transaction]:
+            for n in range(len(PREFIXES)):
+                run_without_loop(use(any_dict, n))
+                loop.run(use(any_dict.aio, n))
+        if (watches := getattr(copy_of(any_dict), "_watches", None)) is not None:
+            copy_of(any_dict).call_and_wait(watches.take_closed)  # a partial copy does that only now and then
+
+    with asyncio.Runner() as loop:
+        for _ in range(5):  # imports, first uses and earlier tests leave cycles, but not in every round
+            if not (garbage := cyclic_garbage(use_everything)):
+                return
+    pytest.fail(f"these objects were left in cycles: {garbage}")
 
 
 async def _snapshot(d, n):

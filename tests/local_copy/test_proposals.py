@@ -175,7 +175,7 @@ def outcomes(*writes: Write) -> list[Any]:
     """Return what the caller of each write has learned: a value, the type of an error, or "waiting"."""
     found: list[Any] = []
     for write in writes:
-        if not write.done.called:  # type: ignore[attr-defined]
+        if isinstance(write.done, Mock) and not write.done.called:  # the callback is dropped after a result
             found.append("waiting")
             continue
         try:

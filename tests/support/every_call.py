@@ -8,7 +8,7 @@ the dict as it was. It is a coroutine so that it serves both a `ReplicatedDict` 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from inspect import isawaitable
 
@@ -107,7 +107,7 @@ async def watches(d, n):
     key = name(n) + "key"
     of_key = d.watch(key)
     of_prefix = d.watch(prefix=key, snapshot=True)
-    listener = await do(d.on_change(repr, prefix=key))
+    listener = await do(d.on_change(lambda change: None, prefix=key))
     await do(of_prefix.next(60))
     await do(d.set(key, n))
     await do(of_key.next(60))
@@ -176,6 +176,37 @@ async def background_work(d, n):
     await do(leadership.stop())
     await do(queue.unschedule(str(n)))
     await do(queue.destroy())
+
+
+async def blocks(d, n):
+    """The `with` blocks, and typed values. Not in `USES`, which has the same calls."""
+    view = d.sub(name(n), type=Order)
+    queue = d.queue(name(n) + "jobs/", type=Order, ttl=60)
+    stream = d.stream(name(n) + "stream/", type=Order)
+    await do(queue.put(Order(n)))
+    await do(stream.append(Order(n)))
+    async with AsyncExitStack() as stack:
+        enter = stack.enter_async_context if isinstance(d, AsyncDict) else stack.enter_context
+        held = await do(enter(d.lock(name(n), ttl=60)))
+        lease = await do(enter(d.lease(ttl(n))))
+        await do(enter(d.semaphore(name(n) + "permits", 2, ttl=60)))
+        await do(enter(view.register("registered", Order(n), ttl=ttl(n))))
+        await do(enter(view.watch("leased")))
+        await do(enter(view.on_change(lambda change: None, prefix="leased")))
+        await do(enter(view.watch("leased", after=d.revision + 1)))
+        await do(enter(stream.follow(0)))
+        await do(enter(queue.get()))
+        await do(view.set("leased", Order(n), lease=lease, fence=held))
+        order = await do(enter(view.edit("long" * 20, Order(n))))
+        order.number += 1
+    async with AsyncExitStack() as stack:
+        enter = stack.enter_async_context if isinstance(d, AsyncDict) else stack.enter_context
+        t = await do(enter(view.transaction()))
+        t["order"] = Order(n)
+    await do(view.transact(lambda t: setattr(t["order"], "number", 0), writeback=True))
+    await do(queue.destroy())
+    await do(stream.destroy())
+    await do(view.clear())
 
 
 async def administration(d, n):
