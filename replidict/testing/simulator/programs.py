@@ -6,7 +6,7 @@ import asyncio
 import random
 from asyncio import AbstractEventLoop, Handle, Task, TimerHandle
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
@@ -123,7 +123,7 @@ class _TracingWaiter(TaskWaiter):
         self._note = note
 
     @override
-    def write(self, prepared: Prepared, seconds: float, then: Write | None = None) -> Steps[cmd.Result]:
+    def write(self, prepared: Prepared, seconds: float, then: Sequence[Write] = ()) -> Steps[cmd.Result]:
         what = _described(prepared.operation)
         self._note("asks", what)
         try:
