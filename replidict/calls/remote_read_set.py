@@ -36,12 +36,7 @@ FEW = 64
 
 
 class Unanswered(BaseException):
-    """Ends the body of a coroutine's transaction, which needs the answer to `query`. `except Exception` does not catch
-    it."""
-
-    def __init__(self, query: Query) -> None:
-        super().__init__()
-        self.query = query
+    """Ends the body of a coroutine's transaction, which needs an answer. `except Exception` does not catch it."""
 
 
 class Answers:
@@ -58,7 +53,7 @@ class Answers:
         answer = self._known.get(encode_query(query))
         if answer is None:
             self.missing = self.missing or query
-            raise Unanswered(query)
+            raise Unanswered
         return answer
 
     def fetch(self, waiter: Waiter, seconds: float, is_late: bool) -> Steps[None]:
