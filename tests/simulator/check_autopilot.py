@@ -18,11 +18,12 @@ from typing import TYPE_CHECKING
 
 from replidict.fsm import commands as cmd
 from replidict.fsm.autopilot_state import MemberChange
+from replidict.local_copy.loop import LONGEST_PAUSE
 from replidict.messages.peer_messages import Entry
 from replidict.raft.configurations import MemberSet
 from replidict.raft.discovery.votes import STABLE_MAX
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import LONGEST_PAUSE, Machine
+from replidict.testing.simulator.machine import Machine
 
 if TYPE_CHECKING:
     from tests.simulator.checked_cluster import Cluster

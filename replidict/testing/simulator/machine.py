@@ -18,6 +18,7 @@ from typing_extensions import override
 from replidict.addresses import split_address
 from replidict.errors import ClosedError, RemovedError, ReplidictError, StorageError, raise_copy, removed
 from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.local_copy.loop import LONGEST_PAUSE
 from replidict.messages.peer_messages import Message, Process
 from replidict.node.assembly import NodeParts
 from replidict.node.environment import Environment, MemberSettings
@@ -199,9 +200,6 @@ class SimulatedNode(RaftNode):
 # 4. A node that is no longer a member stops with `RemovedError`, either while it is running or when it is next started.
 #    The tests check that no member stops with this error.
 
-
-LONGEST_PAUSE = 1.0
-"""The maximum time between two steps, in seconds, as in the real `CopyThread`."""
 
 SPIN = 20
 """If a node has run this many steps in a row without any effect, its next steps are delayed."""
