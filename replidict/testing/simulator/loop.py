@@ -28,9 +28,9 @@ class Timer:
 
     __slots__ = ("action", "time")
 
-    def __init__(self, time: float, action: Callable[[], None]) -> None:
+    def __init__(self, time: float, action: Callable[[], object]) -> None:
         self.time = time
-        self.action: Callable[[], None] | None = action
+        self.action: Callable[[], object] | None = action
 
     def cancel(self) -> None:
         """Cancel the event."""
@@ -46,14 +46,14 @@ class Loop:
         self._order = 0
         self._heap: list[tuple[float, int, Timer]] = []
 
-    def at(self, time: float, action: Callable[[], None]) -> Timer:
+    def at(self, time: float, action: Callable[[], object]) -> Timer:
         """Call `action` at this time, or as soon as possible if the time has passed."""
         timer = Timer(max(time, self.now), action)
         self._order += 1
         heapq.heappush(self._heap, (timer.time, self._order, timer))
         return timer
 
-    def after(self, delay: float, action: Callable[[], None]) -> Timer:
+    def after(self, delay: float, action: Callable[[], object]) -> Timer:
         """Call `action` after `delay` seconds."""
         return self.at(self.now + delay, action)
 

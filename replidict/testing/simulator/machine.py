@@ -747,11 +747,8 @@ class World:
                 raise ReplidictError(f"no connection to {address}")
             return node_id
 
-        def run() -> None:
-            call.run()
-
         call = Call(answer)
-        self.loop.after(caller.rng.uniform(0.001, 0.1), run)
+        self.loop.after(caller.rng.uniform(0.001, 0.1), call.run)
         return call
 
     def start(self) -> None:
