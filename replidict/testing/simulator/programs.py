@@ -56,16 +56,13 @@ class _SimulatedRunner:
         """Return the status of the node."""
         return self.copy.status()
 
-    def _unsupported(self) -> NoReturn:
-        _not_simulated()
-
-    path = property(_unsupported)
-    futures = property(_unsupported)
-    cluster = property(_unsupported)
-    backups = property(_unsupported)
-    stop_callbacks = property(_unsupported)
-    close = _unsupported
-    close_unreferenced = _unsupported
+    path = property(_not_simulated)
+    futures = property(_not_simulated)
+    cluster = property(_not_simulated)
+    backups = property(_not_simulated)
+    stop_callbacks = property(_not_simulated)
+    close = _not_simulated
+    close_unreferenced = _not_simulated
 
 
 def _waits(*arguments: object, **named: object) -> NoReturn:
