@@ -2,7 +2,7 @@
 
 Such a write may destroy a newer value, which the program has missed. If the program has looked up that key, `set`,
 `update`, `delete` and `clear` refuse. Anything else is only logged. Adapters are not checked, because their libraries
-don't expect the error.
+don't expect the error. Neither are the node's clients.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`Cluster`: a cluster of real nodes in one process, for tests."""
+"""`Cluster`: a cluster of real nodes in one process, for tests. They communicate over loopback."""
 
 from __future__ import annotations
 
@@ -27,8 +27,6 @@ from replidict.text import counted
 from replidict.transport.sockets import closed_on_error
 
 # -- ports ------------------------------------------------------------------------------------------------------------
-#
-# `free_addresses`: finds free ports for the nodes.
 
 
 PORTS = range(15_000, 32_000)
@@ -70,8 +68,6 @@ def reserve(address: str) -> socket.socket:
 
 
 # -- cluster ----------------------------------------------------------------------------------------------------------
-#
-# `Cluster`: real nodes in this process, which communicate over loopback.
 #
 # The nodes are opened through the public API. Faults use these hooks: `TcpTransport.cut` for partitions,
 # `Proposals.intercept` for failed writes, `DictCopy.wait` and `DictCopy.clock` for the timeouts of calls,

@@ -20,8 +20,6 @@ from replidict.options import Seconds, as_seconds
 from replidict.runtime.threads import clock
 
 # -- failing writes ---------------------------------------------------------------------------------------------------
-#
-# `fail_next` makes a write fail, and `steal_lock` takes a lock away from its holder.
 
 
 Failure = NotCommitted | OutcomeUnknown | type[NotCommitted] | type[OutcomeUnknown]
@@ -125,8 +123,6 @@ def steal_lock(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], name: str) -> 
 
 
 # -- time travel ------------------------------------------------------------------------------------------------------
-#
-# `Clock`: the clock of a test cluster.
 
 
 POLL_INTERVAL = 0.01

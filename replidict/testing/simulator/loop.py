@@ -10,8 +10,6 @@ from collections.abc import Callable
 
 # -- loop -------------------------------------------------------------------------------------------------------------
 #
-# `Loop`, which runs scheduled events in simulated time, and `Trace`, which records what happened.
-#
 # Rules:
 #
 # 1. Events that are due at the same time run in the order in which they were scheduled, so that a run can be

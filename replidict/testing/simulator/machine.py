@@ -666,8 +666,6 @@ class Machine:
 
 
 # -- simulated cluster ------------------------------------------------------------------------------------------------
-#
-# The machines of a simulation, with the time, network and trace that they share.
 
 
 CLUSTER_ID = "simulated"

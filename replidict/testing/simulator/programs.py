@@ -172,8 +172,6 @@ class ProgramDict(AsyncDict[Any, Any]):
 
 # -- program loop -----------------------------------------------------------------------------------------------------
 #
-# `ProgramLoop`: an asyncio event loop in simulated time, for the coroutines of one process.
-#
 # Rules:
 #
 # 1. All callbacks that are ready run at the same simulated time. So a run does not depend on the number of loop

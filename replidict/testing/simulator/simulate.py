@@ -22,8 +22,6 @@ from replidict.testing.simulator.network import SILENCE_TIMEOUT
 from replidict.testing.simulator.programs import Program, Workload
 
 # -- faults -----------------------------------------------------------------------------------------------------------
-#
-# `Nemesis`: injects faults into the machines and the network.
 
 
 LONGEST_HANG = 4.0
@@ -207,8 +205,6 @@ class Nemesis:
 
 
 # -- simulate ---------------------------------------------------------------------------------------------------------
-#
-# `simulate`: runs a user's program on several simulated machines, with crashes, network partitions and other faults.
 #
 # Rules:
 #
