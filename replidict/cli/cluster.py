@@ -27,8 +27,6 @@ from replidict.storage.archive.files import local_time
 from replidict.text import counted, noun_for, printable
 
 # -- status -----------------------------------------------------------------------------------------------------------
-#
-# `replidict status`: shows the status of one node.
 
 
 @click.command()
@@ -121,8 +119,6 @@ def _room(count: int) -> str:
 
 
 # -- members ----------------------------------------------------------------------------------------------------------
-#
-# Commands for the members of a cluster: `members`, `add`, `remove`, `transfer`.
 
 
 @click.command()
@@ -249,8 +245,6 @@ def transfer(client: Client, address: str | None, as_json: bool) -> None:
 
 
 # -- locks ------------------------------------------------------------------------------------------------------------
-#
-# Commands for locks: `locks`, `break-lock`.
 
 
 @click.command()

@@ -37,8 +37,6 @@ from replidict.options import MiB
 from replidict.text import brief, counted
 
 # -- keys -------------------------------------------------------------------------------------------------------------
-#
-# Commands for keys and values: `get`, `set`, `increment`, `delete`, `keys`.
 
 
 local_option = click.option("--local", is_flag=True, help="Read the node's own copy, which may be stale.")

@@ -79,8 +79,6 @@ def hint_without_leader(client: Client, what: str) -> None:
 
 # -- security options -------------------------------------------------------------------------------------------------
 #
-# The options for a secret, certificates or an access token.
-#
 # Secrets and tokens come from a file or the environment, never from the command line, which all users of the machine
 # can see.
 
@@ -212,8 +210,6 @@ def _tls(cert: Path | None, key: Path | None, ca: Path | None, names: tuple[str,
 
 
 # -- node options -----------------------------------------------------------------------------------------------------
-#
-# The options for commands that connect to a node: its address, the timeout, and the credentials.
 
 
 DEFAULT_NODE = "localhost:9001"

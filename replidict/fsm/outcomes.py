@@ -16,8 +16,6 @@ from replidict.fsm import commands as cmd
 from replidict.runtime.long_work import with_keep_alive
 
 # -- command outcomes -------------------------------------------------------------------------------------------------
-#
-# The results of applied commands, for the calls that wait for them.
 
 
 class Refusal(Enum):
@@ -86,8 +84,6 @@ def answer_without_applying(session: Session, batch: cmd.Batch) -> list[cmd.Resu
 
 
 # -- changes ----------------------------------------------------------------------------------------------------------
-#
-# The changes that a command makes: rows for the disk, and events for watches.
 
 
 StoredKey: TypeAlias = str | bytes

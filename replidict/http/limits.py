@@ -19,9 +19,6 @@ from replidict.runtime.threads import Call, Workers, clock
 
 # -- request bodies ---------------------------------------------------------------------------------------------------
 #
-# Reads request bodies. There are limits on the size of each body, on how long it takes to arrive, and on the memory for
-# all bodies together.
-#
 # Rules:
 #
 # 1. If the Content-Length is above the limit, the server refuses the body without reading it. A body without a
@@ -135,8 +132,6 @@ class Responses:
 
 
 # -- thread limits ----------------------------------------------------------------------------------------------------
-#
-# Bounded thread pools for calls that may block. If a pool's queue is full, further calls are refused at once.
 #
 # Each kind of work has its own pool (a bulkhead), so that it can't delay the others. Only one request lists keys at a
 # time, because listing holds the GIL most of the time, which slows down the node's thread.

@@ -206,8 +206,6 @@ class HttpServer:
 
 # -- process ----------------------------------------------------------------------------------------------------------
 #
-# Runs a node and its HTTP server as a process.
-#
 # Rules:
 #
 # 1. On SIGTERM and SIGINT the process stops accepting requests, finishes the current ones, transfers leadership and

@@ -202,8 +202,6 @@ class Waiters:
 
 # -- watch history ----------------------------------------------------------------------------------------------------
 #
-# The most recent changes of a node's dict, in memory, and the cursors that read them.
-#
 # Rules:
 #
 # 1. The node's thread writes and any thread reads, without a lock. Each step is one atomic operation on a `dict`, a

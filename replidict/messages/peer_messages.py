@@ -10,8 +10,6 @@ import msgspec
 from replidict.fsm.autopilot_state import AutopilotState
 
 # -- log entry --------------------------------------------------------------------------------------------------------
-#
-# A log entry, and the integer type used for its index and term.
 
 
 NUMBER_MAX = 2**62 - 1

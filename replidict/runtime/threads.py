@@ -134,8 +134,6 @@ class SetOnce(threading.Event):
 
 # -- own threads ------------------------------------------------------------------------------------------------------
 #
-# How the threads of this package are started, recognized and joined.
-#
 # Rules:
 #
 # 1. The threads are daemon threads, and the package stops them itself. `concurrent.futures` can't be used, because its

@@ -24,8 +24,6 @@ from replidict.version import LEVEL
 
 # -- records ----------------------------------------------------------------------------------------------------------
 #
-# The rows of a node's file, with their checksums.
-#
 # Each row has a CRC-32 of all its columns, because SQLite's own checks find broken pages, but not flipped bits in
 # values.
 

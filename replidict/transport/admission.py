@@ -320,8 +320,6 @@ class Clients:
 
 # -- unauthenticated connections --------------------------------------------------------------------------------------
 #
-# Limits the number of connections that have not authenticated yet.
-#
 # Rules:
 #
 # 1. There are at most `UNAUTHENTICATED_MAX` such connections. To make room for a new one, the node closes a connection

@@ -157,8 +157,6 @@ class SimulatedBackground:
 
 
 # -- simulated node ---------------------------------------------------------------------------------------------------
-#
-# `SimulatedNode`: a node without threads.
 
 
 class SimulatedNode(RaftNode):

@@ -21,8 +21,6 @@ from replidict.version import Release
 
 # -- network ----------------------------------------------------------------------------------------------------------
 #
-# `Network`: simulates the TCP connections between the nodes.
-#
 # Rules:
 #
 # 1. There is at most one connection between two nodes. Its messages arrive in order and only once, each after a delay.

@@ -335,8 +335,6 @@ class ProgramLoop(AbstractEventLoop):
 
 
 # -- programs ---------------------------------------------------------------------------------------------------------
-#
-# `Program`: runs the workload in a simulated process, and starts it again when the process is restarted.
 
 
 Workload = Callable[[Any, int, random.Random], Coroutine[Any, Any, object]]
