@@ -123,7 +123,8 @@ class _Checker(Observer):
 
     @override
     def sent(self, machine: Machine, receiver: str, message: Message) -> None:
-        takes_part = isinstance(message, RequestVote) or (isinstance(message, VoteReply) and message.granted)
+        votes = isinstance(message, VoteReply) and message.granted and not message.pre  # a pre-vote binds nobody
+        takes_part = votes or isinstance(message, RequestVote)
         if takes_part and machine.node is not None:
             self.stepped(machine)
             if told := self.told[machine.address]:
