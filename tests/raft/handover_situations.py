@@ -29,6 +29,7 @@ class Follower(NamedTuple):
     priority: int = 1
     delay: float = 0.001
     links: int = 2
+    just_started: bool | None = False  # None if its release is older than 1.2.0
 
 
 EQUAL = Follower()
@@ -65,6 +66,8 @@ SLOW = Commit(0.05)
 BUSY = dict(gil_wait=0.005)
 BATCH = Commit(0.012, MIB, 4)
 """It is slow only because of its size."""
+STARTED = Follower(delay=0, just_started=True)
+ALL_SLOW = dict(a=Follower(delay=0.05), b=Follower(delay=0.05), **commits(SLOW))
 
 # fmt: off
 SITUATIONS = [
@@ -84,6 +87,34 @@ SITUATIONS = [
     ),
     Situation("one commit in three is slow", {2: commits(SLOW, FAST, FAST)}, {}),
     Situation("two commits in three are slow", {2: commits(SLOW, SLOW, FAST)}, {6.25: ("a", DISK)}),
+
+    # A follower that has just started
+    Situation("it has not measured its disk", {0: ALL_SLOW, 2: dict(a=STARTED)}, {}),
+    Situation("one of its first commits was fast", {0: ALL_SLOW, 2: dict(a=STARTED._replace(delay=0.02))}, {}),
+    Situation("its disk proves to be fast", {0: ALL_SLOW, 2: dict(a=STARTED), 6: dict(a=EQUAL)}, {9: ("a", DISK)}),
+    Situation("it proves too fast for its clock", {0: ALL_SLOW, 2: dict(a=Follower(delay=0))}, {5: ("a", DISK)}),
+    Situation("the other one is known to be fast", {2: dict(a=STARTED, **commits(SLOW))}, {5.75: ("b", DISK)}),
+    Situation("it is preferred", {0: ALL_SLOW, 2: dict(a=STARTED._replace(priority=2))}, {5: ("a", PRIORITY)}),
+    Situation("it is preferred, but slow already", {2: dict(a=STARTED._replace(priority=2, delay=0.05))}, {}),
+    Situation(
+        "the other one is preferred",
+        {0: ALL_SLOW, 2: dict(a=STARTED, b=Follower(priority=2, delay=0.05))},
+        {5: ("b", PRIORITY)},
+    ),
+    Situation("the leader's program computes", {2: dict(a=STARTED, b=None, **BUSY)}, {5: ("a", GIL)}),
+    Situation("it runs 1.1.0", {0: ALL_SLOW, 2: dict(a=Follower(delay=0, just_started=None))}, {}),
+    Situation("it runs 1.1.0, and is fast", {0: ALL_SLOW, 2: dict(a=Follower(just_started=None))}, {5: ("a", DISK)}),
+
+    # A leader that has just started, and has made two commits
+    Situation("the others have the same disk", {0: ALL_SLOW, 0.5: commits()}, {}),
+    Situation("its program computes", {0: commits(SLOW), 0.5: commits(), 2: dict(a=STARTED, **BUSY)}, {5: ("a", GIL)}),
+    Situation("the others are faster", {0: commits(SLOW), 0.5: commits()}, {}),
+    Situation(
+        "a preferred follower has the same disk",
+        {0: ALL_SLOW, 0.5: commits(), 2: dict(a=STARTED, b=Follower(priority=2, delay=0.05))},
+        {5: ("b", PRIORITY)},
+    ),
+    Situation("it has a slower one", {0.5: commits(), 2: dict(a=None, b=Follower(priority=2, delay=0.05))}, {}),
 
     # Large commits
     Situation("an overloaded leader commits several writes at once", {2: commits(BATCH)}, {}),
@@ -127,6 +158,13 @@ SITUATIONS = [
 
     # Links
     Situation("a follower reaches more members", {2: dict(b=Follower(links=3))}, {5: ("b", REACH)}),
+    Situation("only a tie-breaker does", {2: dict(b=Follower(priority=0, links=3))}, {5: ("b", REACH)}),
+    Situation("it does for two seconds", {2: dict(b=Follower(priority=0, links=3)), 4: dict(b=None)}, {}),
+    Situation(
+        "it does, and the leader is a tie-breaker, too",
+        {2: dict(priority=0, b=Follower(priority=0, links=3))},
+        {2: ("a", TIE_BREAKER)},
+    ),
     Situation(
         "a follower has much faster links",
         {2: dict(better_linked=("b",))},

@@ -7,7 +7,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from replidict.messages.peer_messages import Fitness
-from replidict.raft.handover import CHECK_EVERY, GIL_WAITS, Choice, HandoverJudge, Reason, RecentCommits, choose
+from replidict.raft.handover import (
+    CHECK_EVERY,
+    COMMITS,
+    GIL_WAITS,
+    Choice,
+    HandoverJudge,
+    Reason,
+    RecentCommits,
+    choose,
+)
 from tests.raft.handover_situations import DISK, GIL, LINKS, PRIORITY, REACH, SITUATIONS, TIE_BREAKER, Conditions
 
 MEMBERS = st.lists(
@@ -63,10 +72,13 @@ def transfers_in(situation):
         if conditions.commits:
             seconds, size, entries = conditions.commits[check % len(conditions.commits)]
             commits.note(now - seconds, now, size, entries)
-        own = Fitness(conditions.priority, commits.median + GIL_WAITS * conditions.gil_wait, True, 2, 0)
+        delay = commits.median + GIL_WAITS * conditions.gil_wait
+        own = Fitness(conditions.priority, delay, True, 2, 0, commits.count < COMMITS)
         followers = {"a": conditions.a, "b": conditions.b}
         others = {
-            name: Fitness(each.priority, each.delay, True, each.links, 0) for name, each in followers.items() if each
+            name: Fitness(each.priority, each.delay, True, each.links, 0, each.just_started)
+            for name, each in followers.items()
+            if each
         }
         if choice := judge.decide(now, own, others, conditions.better_linked, conditions.gil_wait):
             judge.on_begun(now)

@@ -12,6 +12,7 @@ from replidict.raft.handover import REST
 from tests.simulator.member_scenarios import request_change
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import leader, put, until, wait_for_leader
+from tools.scale import far
 
 pytestmark = pytest.mark.slow
 
@@ -86,6 +87,71 @@ def test_a_slow_leader_hands_over(slow_down, why, caplog):
         assert median(write_times(cluster, writer, 3)) <= 2 * usual
         assert leader(cluster) is not first
     assert [each for each in caplog.messages if "hands leadership over" in each and why in each]
+
+
+WRITES = {"bursty": [0.01] * 5 + [4], "rare": [3.6], "steady": [0.2] * 5}
+"""The pauses after the writes of one round, in seconds."""
+
+
+def write_rounds(cluster, machine, writes, rounds):
+    for pause in WRITES[writes] * rounds:
+        put(machine, next(NUMBERS))
+        cluster.pass_time(pause)
+
+
+def restart(cluster, machine):
+    machine.crash()
+    cluster.pass_time(1)
+    machine.start()
+
+
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("sync", [0.03, 0.02, 0.01, 0.005, 0.002])
+@pytest.mark.parametrize("writes", WRITES)
+def test_restarting_followers_moves_nothing(writes, sync):
+    """Among nodes with equal disks, the leader stays while one follower after the other restarts."""
+    with far(3) as cluster:
+        cluster.fsync_time = sync
+        first = cluster.settle()
+        before = cluster.term
+        write_rounds(cluster, first, "steady", 2)
+        for follower in others(cluster.machines.values(), first):
+            restart(cluster, follower)
+            write_rounds(cluster, first, writes, 8)
+        assert cluster.term == before
+
+
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("writes", WRITES)
+def test_a_slow_leader_hands_over_to_a_restarted_follower(writes):
+    """Followers that have restarted relieve a leader with a slow disk once they have measured their own."""
+    with far(3) as cluster:
+        first = cluster.settle()
+        for follower in others(cluster.machines.values(), first):
+            restart(cluster, follower)
+            cluster.pass_time(2)
+        assert cluster.leader is first
+        first.slowness = 50
+        write_rounds(cluster, first, writes, 9)
+        assert cluster.leader not in (None, first)
+
+
+def test_a_leader_that_has_just_started_hands_over_for_a_priority():
+    """In an idle cluster, a restarted node that wins an election doesn't take its own disk for the fastest."""
+    with far(3) as cluster:
+        cluster.fsync_time = 0.01
+        preferred, *followers = cluster.machines.values()
+        preferred.leader_priority = 2
+        assert cluster.settle() is preferred
+        write_rounds(cluster, preferred, "steady", 2)
+        for follower in followers:
+            restart(cluster, follower)
+            cluster.pass_time(2)
+        links = [frozenset((preferred.address, follower.address)) for follower in followers]
+        cluster.network.refuse_between(links)
+        until(cluster, lambda: cluster.leader in followers, "a restarted node leads")
+        cluster.network.let_through(links)
+        until(cluster, lambda: cluster.leader is preferred, "it hands over")
 
 
 def test_a_short_hiccup_moves_nothing():
@@ -198,6 +264,53 @@ def test_priority_0_beats_speed():
         before = term(cluster)
         cluster.loop.run_until(cluster.loop.now + 15)
         assert term(cluster) == before
+
+
+@pytest.mark.parametrize(
+    ("voters", "broken", "leaders", "repaired"),
+    [
+        pytest.param("abt", "ab", "t", "ab", id="it alone reaches a voter"),
+        pytest.param("abt", "ar br", "a", "ar br", id="it alone reaches a replica"),
+        pytest.param("abt", "ab ar br", "t", "ab", id="it alone reaches both, and the replica stays cut off"),
+        pytest.param("abt", "ab tr", "a", "ab", id="it would lose a replica for the voter"),
+        pytest.param("abt", "ab tb", "a", "ab tb", id="it misses the voter, too"),
+        pytest.param("abcdt", "ab", "cd", "ab", id="others reach the voter, too"),
+        pytest.param("abcdt", "ac ad bc bd", "t", "ac ad bc bd", id="it alone reaches both sites"),
+    ],
+)
+def test_a_tie_breaker_leads_only_while_a_voter_needs_it(voters, broken, leaders, repaired):
+    """While "a" leads, links break. Leadership moves at most once, to one of `leaders`. After the repair, the
+    tie-breaker "t" doesn't lead. "r" is a read replica.
+    """
+    with far(len(voters), readers=1) as cluster:
+        machines = dict(zip(voters + "r", cluster.machines.values(), strict=True))
+
+        def links(pairs):
+            return [frozenset(machines[name].address for name in pair) for pair in pairs.split()]
+
+        machines["a"].leader_priority = 2
+        machines["t"].leader_priority = 0
+        assert cluster.settle() is machines["a"]
+        before = cluster.term
+        cluster.network.refuse_between(links(broken))
+        cluster.pass_time(12)
+        assert cluster.leader in [machines[name] for name in leaders]
+        assert cluster.term <= before + 1
+        cluster.network.let_through(links(repaired))
+        until(cluster, lambda: cluster.leader not in (None, machines["t"]), "another voter leads")
+
+
+@pytest.mark.exhaustive
+def test_a_flapping_link_seldom_moves_leadership_to_the_tie_breaker_and_back():
+    """A link that fails 15 times causes few handovers, because the tie-breaker leads while the others rest."""
+    with started([1, 1, 0]) as (cluster, (*regular, _)):
+        before = term(cluster)
+        link = [frozenset(machine.address for machine in regular)]
+        for change in [cluster.network.refuse_between, cluster.network.let_through] * 15:
+            change(link)
+            cluster.loop.run_until(cluster.loop.now + 6)
+        assert 2 <= term(cluster) - before <= 8
+        until(cluster, lambda: leader(cluster) in regular, "the tie-breaker hands over", 4 * REST)
 
 
 def test_a_node_rests_after_a_requested_transfer():
