@@ -1,14 +1,14 @@
-"""An MkDocs hook that shows the source of an example wherever a page has a line with nothing but a link to it.
+"""An MkDocs hook that shows an example or a recipe wherever a page has a line with nothing but a link to it.
 
 The link works in a clone and on a code forge. The site does not contain the file, so it gets the source instead.
 """
 
 import re
 
-LINK = re.compile(r"^\[(examples/\w+\.py)\]\(\.\./\.\./\1\)$", re.MULTILINE)
+LINK = re.compile(r"^\[((?:examples|deploy)/\w+\.(py|yaml))\]\(\.\./\.\./\1\)$", re.MULTILINE)
 SOURCE = r"""??? example "\1"
 
-    ```python
+    ```\2
     --8<-- "\1"
     ```"""
 

@@ -18,11 +18,13 @@ FILE = ROOT / "deploy/alerts.yaml"
 [GROUP] = yaml.safe_load(FILE.read_text())["groups"]
 RULES = GROUP["rules"]
 
+MEMBER = 'node_info address="db",cluster_id="1"'
+
 # A series is a constant, or three hours of samples in promtool's notation. Its name lacks the prefix `replidict_`.
 HEALTHY = {
     "up": 1, "has_leader": 1, "failure_tolerance": 1, "peers": 2, "peers_connected": 2, "other_cluster": 0,
     "applied_index": "0+9x180", "queued_writes": 0, "dict_bytes": 10, "max_dict_bytes": 100, "room_bytes": 10**10,
-    "stuck_seconds": 0, "read_only": 0, "differing": 0, "scrub_bytes_total": "0+9x180",
+    "stuck_seconds": 0, "read_only": 0, "differing": 0, "scrub_bytes_total": "0+9x180", MEMBER: 1,
 }  # fmt: skip
 
 # How the first of three nodes differs from a healthy one, and which alerts that causes.
@@ -32,6 +34,9 @@ ON_ONE_NODE = [
     ({"has_leader": 0, "queued_writes": 500}, ["NoLeader"]),
     ({"queued_writes": 500}, ["Overloaded"]),
     ({"other_cluster": 1}, ["OtherCluster"]),
+    ({MEMBER: "1 stale", 'node_info address="db",cluster_id="2"': 1}, ["TwoClusters"]),
+    ({MEMBER: "1 stale", 'node_info address="db",cluster_id=""': 1}, []),
+    ({MEMBER: "1 stale", 'node_info address="",cluster_id="2"': 1}, []),
     ({"peers_connected": 1}, ["PeerUnreachable"]),
     ({"peer_round_trip_seconds": 1}, ["SlowLink"]),
     ({"applied_index": 5}, ["FallingBehind"]),

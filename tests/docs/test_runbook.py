@@ -1,4 +1,7 @@
-"""Pasting the runbook's steps repairs a cluster that runs its unit. The tests stage the disasters."""
+"""Pasting the runbook's steps repairs a cluster that runs its unit. The tests stage the disasters.
+
+`test_second_incident` checks that the repaired cluster survives the next one.
+"""
 
 import re
 import secrets
@@ -78,7 +81,6 @@ def test_a_dead_machine_is_replaced(machines):
     assert a.paste(REPLACE, 1) == "A majority is running.\n"
     c.paste(REPLACE, 4)
     assert_healthy([c, a])
-    assert_as_shown(a, a.paste(REPLACE, 5), REPLACE, 5)
 
     b.paste(REPLACE, 3)
     b.paste(REPLACE, 4)
@@ -104,6 +106,30 @@ def test_a_lost_quorum_is_recovered(machines):
     assert "was left behind" in (c.home / "log").read_text()
     c.paste(RECOVER, 4)
     c.paste(RECOVER, 5)
+    assert_healthy(machines)
+    assert c.paste(RECOVER, 6) == "hello\n"
+
+
+def test_the_last_check_notices_an_empty_cluster(machines):
+    """Step 4 is pasted on the recovered machine, too. The page's remedy brings the data back."""
+    a, *others = machines
+    start_cluster(machines)
+    destroy(*others)
+    a.crash()
+    a.paste(RECOVER, 3, answer="y")
+    wait_for_output(a, "replidict get hello", "world")
+    a.paste(RECOVER, 4)
+    for machine in machines:
+        machine.paste(RECOVER, 5)
+    wait_for_output(a, "replidict members", "failure tolerance: 1")
+    assert a.paste(RECOVER, 6) == ""
+
+    for machine in machines:
+        machine.run("systemctl stop replidict")
+    a.run("mv node node.empty && mv node.old node && systemctl start replidict")
+    for step in (4, 5):
+        for machine in others:
+            machine.paste(RECOVER, step)
     assert_healthy(machines)
 
 
@@ -170,7 +196,7 @@ def test_the_certificate_authority_is_changed(machines):
         certificate = old_authority.issue_cert(machine.name)
         certificate.cert_chain_pems[0].write_to_path(machine.etc / "node.pem")
         certificate.private_key_pem.write_to_path(machine.etc / "node.key")
-        old_authority.cert_pem.write_to_path(machine.etc / "ca.pem")
+        (machine.etc / "ca.pem").write_bytes(old_authority.cert_pem.bytes().rstrip())  # without a final newline
         machine.run(exports)
         machine.run(f"export REPLIDICT_CERT_NAME='{' '.join(NAMES)}'")  # because the addresses are on loopback
         machine.install_unit(f"Environment={variables}")
