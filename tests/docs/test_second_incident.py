@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from replidict import ReplicatedDict, ReplidictError
+from replidict.raft.discovery import autopilot
 from tests.support.clusters import QUICK, free_addresses, wait_until
 from tests.support.command import stdout_of
 from tests.support.restores import ALL, Machines
@@ -133,7 +134,7 @@ class Cluster(Machines):
 
 
 def only_set_up(cluster):
-    pass
+    """Change nothing, to test the recipe of the set-up itself."""
 
 
 def replace_a_machine(cluster):
@@ -247,9 +248,10 @@ PROCEDURES = [
 
 @pytest.mark.parametrize("setup", ["discover", "peers", "bootstrap"])
 @pytest.mark.parametrize("procedure", PROCEDURES)
-def test_a_procedure_leaves_no_trap(tmp_path, procedure, setup):
+def test_a_procedure_leaves_no_trap(tmp_path, monkeypatch, procedure, setup):
     """Afterwards, no node with an empty directory creates a second cluster, whether or not the others are running, and
     a restore of the archive has the latest writes."""
+    monkeypatch.setattr(autopilot, "RECONNECT", 0.5)  # each replacement with `discover=` waits this long
     with closing(Cluster(tmp_path, setup)) as cluster:
         cluster.create()
         cluster.write(0, "old")
