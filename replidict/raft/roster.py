@@ -226,5 +226,5 @@ def two_histories(other: str) -> str:
         "history may have writes that the other lacks, so delete no directory. If a volume is not mounted, mount it "
         "and restart its node. Otherwise choose one history. If it has a leader, remove the other history's nodes from "
         "it. If not, stop all nodes, and run `replidict recover` on its directories. Then start the other nodes with "
-        "new directories and join="
+        "new directories and join=. Once they have joined, give a recovered node join= too"
     )
