@@ -278,13 +278,14 @@ def keys(
 ) -> None:
     """List the keys that begin with PREFIX.
 
-    Keys are sorted by code point, and those that aren't strings come last.
+    Keys are sorted by code point, and those that aren't strings come last. With --json, a value that JSON can't
+    represent is null, and `unshown` says why. A value that can't be decoded is skipped with a warning.
     """
     encoded_after = None if after is None else encode_key(read(after, literal_key))
-    pairs = _decoded(_pages(connect, values, prefix, encoded_after, limit, linearizable=not local), as_json)
+    pairs = _decoded(_pages(connect, values, prefix, encoded_after, limit, linearizable=not local))
     is_empty = True
     if as_json:
-        listed = [{"key": key, "value": value} if values else key for key, value in pairs]
+        listed = [_json_entry(key, value) if values else for_scripts(key) for key, value in pairs]
         is_empty = not listed
         print_json({"entries" if values else "keys": listed})
     else:
@@ -296,15 +297,22 @@ def keys(
         hint_at_prefix(prefix, prefix.rstrip("*") or "no PREFIX")
 
 
-def _decoded(entries: Iterator[msg.EncodedEntry], as_json: bool) -> Iterator[tuple[Any, Any]]:
+def _json_entry(key: object, value: object) -> dict[str, object]:
+    json_key = for_scripts(key)
+    try:
+        return {"key": json_key, "value": for_scripts(value)}
+    except Failure as error:
+        return {"key": json_key, "value": None, "unshown": str(error)}
+
+
+def _decoded(entries: Iterator[msg.EncodedEntry]) -> Iterator[tuple[Any, Any]]:
     """Decode entries, and yield (key, value) pairs. The values are None if only keys were requested."""
     for entry in entries:
         key: Any = entry.key
         try:
             key = decode_key(entry.key)
-            value = None if entry.value is None else value_of(decode, key, entry.value)
-            yield (for_scripts(key), for_scripts(value)) if as_json else (key, value)
-        except (EncodingError, Failure) as error:  # such as another codec's value, or a NaN in JSON
+            yield key, None if entry.value is None else value_of(decode, key, entry.value)
+        except EncodingError as error:  # written by a later release or another codec, or uses an unknown time zone
             click.echo(f"Warning: skipped the key {brief(key)}: {error}", err=True)
 
 

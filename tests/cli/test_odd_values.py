@@ -16,14 +16,15 @@ pytestmark = pytest.mark.slow
 PICKLE = SimpleNamespace(encode=pickle.dumps, decode=pickle.loads)
 
 
-def test_keys_skips_what_json_cannot_represent(tmp_path):
-    """`keys --json` warns of each such key or value, and lists the others."""
+def test_keys_marks_a_value_that_json_cannot_represent(tmp_path):
+    """A script doesn't get a shorter list. Such a key is an error, because null would stand for the key None."""
     with cluster(tmp_path, 1, timeout=30) as (node,):
-        node.update({"a": {1: 2}, "b": 1, math.inf: 2})
-        assert json.loads(stdout_of(node, "keys", "--json")) == {"keys": ["a", "b"]}
-        listed = run(node, "keys", "--values", "--json")
-    assert json.loads(listed.stdout) == {"entries": [{"key": "b", "value": 1}]}
-    assert listed.stderr.count("skipped the key") == 2
+        node.update({"a": math.nan, "b": 1})
+        odd, plain = json.loads(stdout_of(node, "keys", "--values", "--json"))["entries"]
+        assert "JSON can't represent nan" in odd.pop("unshown")
+        assert [odd, plain] == [{"key": "a", "value": None}, {"key": "b", "value": 1}]
+        node[math.inf] = 2
+        assert run(node, "keys", "--json").exit_code == 1
 
 
 def test_a_node_with_a_codec_lists_past_a_value_that_it_cannot_convert(tmp_path):
