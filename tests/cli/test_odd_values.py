@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from replidict import ReplicatedDict
+from replidict.node.relays import codec_relay
 from tests.support.clusters import cluster
 from tests.support.command import run, stdout_of
 
@@ -37,6 +38,17 @@ def test_a_node_with_a_codec_lists_past_a_value_that_it_cannot_convert(tmp_path)
         odd, plain = json.loads(stdout_of(node, "jobs", "q/", "--json"))["jobs"]
         assert "custom codec" in odd["unshown"] and plain["value"] == "plain"
         assert run(node, "export").exit_code == 1
+
+
+def test_a_listing_fails_if_no_program_offers_its_codec(tmp_path, monkeypatch):
+    """The values are not at fault, so they must not be skipped, each after a timeout of its own."""
+    monkeypatch.setattr(codec_relay, "CONVERT_TIMEOUT", 0.01)
+    codec = SimpleNamespace(encode=pickle.dumps, decode=pickle.loads)
+    with cluster(tmp_path, 1, codec=codec, timeout=30) as (node,):
+        node.queue("q/").put("plain")
+        codec.decode = codec_relay.RelayedCodec().decode
+        for listed in (run(node, "keys", "--values", "--json"), run(node, "jobs", "q/")):
+            assert listed.exit_code == 1 and "none has answered" in listed.stderr
 
 
 def test_history_lists_the_versions_that_it_cannot_show(tmp_path):

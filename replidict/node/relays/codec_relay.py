@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from replidict.errors import EncodingError, StorageError
+from replidict.errors import CodecUnavailable, EncodingError, StorageError
 from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.messages import copy_messages as msg
 from replidict.node.relays.relay import Relay
@@ -44,7 +44,7 @@ class RelayedCodec(Relay):
         """Have one of the attached programs convert a value with its codec. Raises `EncodingError` if that fails."""
         body = self.ask(msg.encode(request), CONVERT_TIMEOUT, CONVERT_TIMEOUT)
         if body is None:
-            raise EncodingError(
+            raise CodecUnavailable(
                 f"it needs the codec= of a program that shares this node, and none has answered within "
                 f"{CONVERT_TIMEOUT:g} s"
             )
