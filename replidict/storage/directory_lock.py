@@ -68,7 +68,7 @@ def keeping_nodes_out(directory: Path) -> Iterator[None]:
     try:
         lock(descriptor, shared=True)
     except OSError as error:
-        raise InUseError(f"{directory} is in use by a running node: first stop all programs that use it") from error
+        raise not_stopped(directory) from error
     else:
         yield
     finally:
@@ -102,6 +102,11 @@ class LoadWatch:
         if was_touched:
             self._starts.add(status.st_atime)
         return was_touched and len(self._starts) <= LOADS_MAX
+
+
+def not_stopped(directory: Path) -> InUseError:
+    """Return the error for a command that needs a stopped node. `share=True` would not help it."""
+    return InUseError(f"{directory} is in use by a running node: first stop all programs that use it")
 
 
 def in_use(directory: Path) -> InUseError:

@@ -43,12 +43,13 @@ from pathlib import Path
 
 import msgspec
 
-from replidict.errors import RemovedError, ReplidictError, StorageError
+from replidict.errors import InUseError, RemovedError, ReplidictError, StorageError
 from replidict.fsm import commands as cmd
 from replidict.runtime.progress import Progress, no_progress, share_of
 from replidict.storage import atomic_files, directory, schema
 from replidict.storage.database import connect, refusing
 from replidict.storage.directory import FILE_NAME, Directory
+from replidict.storage.directory_lock import not_stopped
 from replidict.storage.offline import Inspected, check_is_node, inspect
 
 
@@ -287,7 +288,10 @@ def survivors(chosen: Path, others: Sequence[Path], progress: Progress = no_prog
             raise ValueError(f"{path} is named twice")
     with ExitStack() as locks:
         for path in paths:
-            locks.enter_context(closing(Directory(path)))
+            try:
+                locks.enter_context(closing(Directory(path)))
+            except InUseError:
+                raise not_stopped(path) from None
         shares = [share_of(progress, number / len(paths), (number + 1) / len(paths)) for number in range(len(paths))]
         first, *rest = [inspect(path, progress=share) for path, share in zip(paths, shares, strict=True)]
         progress(1)

@@ -354,6 +354,7 @@ def test_a_node_that_runs_is_refused(tmp_path: Path, addresses: list[str]) -> No
     with ReplicatedDict[str, int](tmp_path / "d", address=addresses[0], peers=addresses[1:]):
         done = recover(tmp_path / "d", "--yes")
         assert done.exit_code == 5 and "in use" in done.output
+        assert "stop" in done.output and "share=True" not in done.output
 
 
 def test_a_recovered_disk_is_of_another_cluster(disks: list[Path]) -> None:
