@@ -15,6 +15,7 @@ from typing import IO
 import click
 import msgspec
 
+from replidict.cli.connecting import connect_without_copy
 from replidict.cli.formats.detection import FORMATS, read_entries, read_table
 from replidict.cli.formats.input_limits import check_size, encode_within, long_ints
 from replidict.cli.formats.json_files import duplicate_key
@@ -25,18 +26,12 @@ from replidict.cli.options import (
     INPUT_FILE,
     Protection,
     as_json_option,
-    connect_without_copy,
     connector,
     node_options,
     nodes_of,
     unknown_if_interrupted,
 )
-from replidict.cli.output import (
-    Failure,
-    hint,
-    print_result,
-    progress,
-)
+from replidict.cli.output import Failure, hint, print_result, progress
 from replidict.cli.quota import reporting_evictions
 from replidict.client.rpc import Client
 from replidict.errors import DictFull, DiskFull, EncodingError, OutcomeUnknown, ReplidictError

@@ -9,16 +9,9 @@ import click
 
 from replidict.api.queues import JobCounts
 from replidict.api.scheduling.records import decode_record, described, records_of
+from replidict.cli.connecting import connect_without_copy
 from replidict.cli.literals import hint_at_prefix, json_field, shown, utf8, value_cell
-from replidict.cli.options import (
-    Protection,
-    as_json_option,
-    connect_without_copy,
-    connector,
-    node_options,
-    nodes_of,
-    unknown_if_interrupted,
-)
+from replidict.cli.options import Protection, as_json_option, connector, node_options, nodes_of, unknown_if_interrupted
 from replidict.cli.output import Failure, print_json, print_result, print_table, shortened
 from replidict.client.rpc import Client
 from replidict.errors import EncodingError

@@ -30,8 +30,9 @@ import click
 from replidict.api.internals import core_of
 from replidict.api.locks import Held, Lock, current_holders, is_held, lock_spec, renewed_at
 from replidict.api.replicated_dict import ReplicatedDict
+from replidict.cli.connecting import connect_without_copy
 from replidict.cli.literals import shown, utf8
-from replidict.cli.options import Protection, Seconds, connect_without_copy, node_options, nodes_of
+from replidict.cli.options import Protection, Seconds, node_options, nodes_of
 from replidict.cli.output import LOST, NO_ANSWER, Failure
 from replidict.errors import LockLost, NotCommitted, OutcomeUnknown, ReadTimeout
 from replidict.options import CLOCK_DRIFT

@@ -18,7 +18,7 @@ from click.core import ParameterSource
 from typing_extensions import override
 
 from replidict.addresses import is_loopback, member_of, split_address
-from replidict.cli.output import Failure, as_unreachable, require_stdout
+from replidict.cli.output import Failure, require_stdout
 from replidict.client.rpc import Client, first_current
 from replidict.errors import OutcomeUnknown, ReplidictError
 from replidict.messages import client_messages as msg
@@ -30,7 +30,6 @@ from replidict.text import printable
 from replidict.token_keys import PREFIX, parse_token
 
 if TYPE_CHECKING:
-    from replidict.api.replicated_dict import ReplicatedDict
     from replidict.cli.local_node import LocalNode
 
 
@@ -326,19 +325,6 @@ def reachable(nodes: list[str] | LocalNode, timeout: float, protection: Protecti
     """Replace a node on this machine by its address if the command can't reach it through its directory."""
     address = None if isinstance(nodes, list) else nodes.address_to_use(timeout, protection)
     return nodes if address is None else [address]
-
-
-def connect_without_copy(
-    nodes: list[str] | LocalNode, timeout: float, protection: Protection
-) -> ReplicatedDict[Any, Any]:
-    """Connect to a cluster for a command that needs more than single requests."""
-    from replidict.api.replicated_dict import ReplicatedDict  # the other commands start faster without it
-
-    nodes = reachable(nodes, timeout, protection)
-    if not isinstance(nodes, list):
-        return nodes.open(timeout)
-    with as_unreachable():
-        return ReplicatedDict.connect(nodes, timeout=timeout, copy=False, **protection)
 
 
 def connector(node: str, timeout: float, protection: Protection, *, quiet: bool = False) -> Callable[..., Client]:

@@ -12,8 +12,9 @@ import click
 from replidict.api.internals import core_of
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.calls import quotas
+from replidict.cli.connecting import connect_without_copy
 from replidict.cli.literals import shown, utf8
-from replidict.cli.options import Protection, as_json_option, bytes_of, connect_without_copy, node_options, nodes_of
+from replidict.cli.options import Protection, as_json_option, bytes_of, node_options, nodes_of
 from replidict.cli.output import Failure, print_json, print_table, size
 from replidict.status import Quota
 from replidict.text import brief

@@ -8,16 +8,9 @@ from typing import Any
 
 import click
 
+from replidict.cli.connecting import connect_without_copy
 from replidict.cli.literals import hint_at_prefix, shown, utf8
-from replidict.cli.options import (
-    Protection,
-    Seconds,
-    as_json_option,
-    connect_without_copy,
-    node_options,
-    nodes_of,
-    with_client,
-)
+from replidict.cli.options import Protection, Seconds, as_json_option, node_options, nodes_of, with_client
 from replidict.cli.output import Failure, age, print_json, print_result, print_table
 from replidict.client.rpc import Client
 from replidict.errors import OutcomeUnknown

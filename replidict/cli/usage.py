@@ -11,15 +11,9 @@ import click
 from msgspec.structs import asdict
 
 from replidict.api.for_adapters import fullest_quotas
+from replidict.cli.connecting import connect_without_copy
 from replidict.cli.literals import hint_at_prefix, shown, utf8
-from replidict.cli.options import (
-    Protection,
-    as_json_option,
-    connect_without_copy,
-    node_options,
-    nodes_of,
-    with_connector,
-)
+from replidict.cli.options import Protection, as_json_option, node_options, nodes_of, with_connector
 from replidict.cli.output import Failure, print_json, print_table, shortened, size
 from replidict.client.rpc import Client, UnreachableError
 from replidict.errors import AccessDenied, ReplidictError
