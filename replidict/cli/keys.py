@@ -278,8 +278,7 @@ def keys(
 ) -> None:
     """List the keys that begin with PREFIX.
 
-    Keys are sorted by code point, and those that aren't strings come last. With --json, a value that JSON can't
-    represent is null, and `unshown` says why. A value that can't be decoded is skipped with a warning.
+    Keys are sorted by code point, and those that aren't strings come last.
     """
     encoded_after = None if after is None else encode_key(read(after, literal_key))
     pairs = _decoded(_pages(connect, values, prefix, encoded_after, limit, linearizable=not local))
@@ -298,6 +297,7 @@ def keys(
 
 
 def _json_entry(key: object, value: object) -> dict[str, object]:
+    """If JSON can't represent the value, it is null, and `unshown` says why, as in `json_field`."""
     json_key = for_scripts(key)
     try:
         return {"key": json_key, "value": for_scripts(value)}
