@@ -124,7 +124,8 @@ class Line:
     def _release(self) -> None:
         if (request := self._request) is not None:
             self._locks.withdraw(request)
-            request.woken = do_nothing  # breaks a reference cycle
+            if request.over:  # otherwise another thread is about to send it
+                request.woken = do_nothing  # breaks a reference cycle
 
     def _wake_first(self) -> None:
         for waiter in self._waiters[:1]:

@@ -102,6 +102,24 @@ def test_a_thread_that_stalls_past_its_deadline_leaves_nothing_behind(replidict_
     assert not (copy.locks.asked or copy.locks.lines or copy.locks.checks or (line and line._waiters))
 
 
+def test_a_late_release_does_not_cost_the_next_call_its_wake_up(replidict_dict):
+    """A call is woken when it gets the lock, even if the previous call's thread releases just before the request."""
+    locks = copy_of(replidict_dict).locks
+    line = Line("replidict.transact a", locks)
+    waiter = mock.Mock()
+    ask = locks.ask
+
+    def release_and_ask(request, spec, wait):
+        line._release()
+        ask(request, spec, wait)
+
+    line.join(waiter)
+    with mock.patch.object(locks, "ask", release_and_ask):
+        line.begin_turn(waiter)
+    replidict_dict["after"] = 1  # applied after the request
+    waiter.wake.assert_called()
+
+
 def test_a_call_that_loses_in_its_turn_does_not_deadlock():
     """A transaction that holds the locks on "a" and "b" and still loses a conflict must not deadlock. It has released
     "a" for its commit, and another call of its process waits for "b". A call on another node gets "a", and needs "b"
