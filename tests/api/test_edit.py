@@ -525,6 +525,22 @@ def test_tokens_with_long_prefixes_edit_at_the_same_time(tmp_path):
 
 
 @pytest.mark.usefixtures("long_turns")
+def test_an_edit_takes_one_lock_if_its_token_may_not_have_two(tmp_path, monkeypatch):
+    """A token with many locks may take no more with long names. Its edit then takes the common lock exclusively."""
+    monkeypatch.setattr("replidict.fsm.access.guard.LONG_REQUESTS_MAX", 1)
+    [address] = free_addresses(1)
+    key = LONG * 10
+    with (
+        ReplicatedDict(tmp_path, address=address, secret="s" * 32, timeout=60) as node,
+        ReplicatedDict.connect(address, token=node.create_token("shop", write=LONG), timeout=60) as shop,
+    ):
+        with shop.edit(key, []) as items:
+            assert not node.lock(lock_of(key), shared=True).acquire(blocking=False)
+            items.append(1)
+        assert shop[key] == [1]
+
+
+@pytest.mark.usefixtures("long_turns")
 @in_a_loop
 async def test_transact_waits_for_the_edit_of_a_long_key(d):
     """A blocking edit of a similar key works until `transact` waits. Then it fails at once, because it would wait
