@@ -271,14 +271,14 @@ def test_priority_0_beats_speed():
     [
         pytest.param("abt", "ab", "t", "ab", id="it alone reaches a voter"),
         pytest.param("abt", "ar br", "a", "ar br", id="it alone reaches a replica"),
-        pytest.param("abt", "ab ar br", "t", "ab", id="it alone reaches both, and the replica stays cut off"),
+        pytest.param("abt", "ab ar br", "t", "ab br", id="it alone reaches both"),
         pytest.param("abt", "ab tr", "a", "ab", id="it would lose a replica for the voter"),
         pytest.param("abt", "ab tb", "a", "ab tb", id="it misses the voter, too"),
         pytest.param("abcdt", "ab", "cd", "ab", id="others reach the voter, too"),
         pytest.param("abcdt", "ac ad bc bd", "t", "ac ad bc bd", id="it alone reaches both sites"),
     ],
 )
-def test_a_tie_breaker_leads_only_while_a_voter_needs_it(voters, broken, leaders, repaired):
+def test_a_tie_breaker_takes_over_only_if_a_voter_needs_it(voters, broken, leaders, repaired):
     """While "a" leads, links break. Leadership moves at most once, to one of `leaders`. After the repair, the
     tie-breaker "t" doesn't lead. "r" is a read replica.
     """
@@ -298,6 +298,19 @@ def test_a_tie_breaker_leads_only_while_a_voter_needs_it(voters, broken, leaders
         assert cluster.term <= before + 1
         cluster.network.let_through(links(repaired))
         until(cluster, lambda: cluster.leader not in (None, machines["t"]), "another voter leads")
+
+
+def test_a_tie_breaker_that_leads_does_not_cut_off_a_replica():
+    """A tie-breaker that was made the leader keeps leading while no other voter reaches a read replica."""
+    with far(3, readers=1) as cluster:
+        *regular, tie_breaker, replica = cluster.machines.values()
+        tie_breaker.leader_priority = 0
+        first = cluster.settle()
+        cluster.network.refuse_between([frozenset((each.address, replica.address)) for each in regular])
+        cluster.pass_time(5)
+        assert first.node.engine.transfer.begin(tie_breaker.address)
+        cluster.pass_time(5)
+        assert cluster.leader is tie_breaker
 
 
 @pytest.mark.exhaustive
