@@ -115,6 +115,11 @@ SITUATIONS = [
         {5: ("b", PRIORITY)},
     ),
     Situation("it has a slower one", {0.5: commits(), 2: dict(a=None, b=Follower(priority=2, delay=0.05))}, {}),
+    Situation(
+        "it has a slower one, and only the leader's first commit was slow",
+        {0: ALL_SLOW, 0.25: commits(FAST), 0.5: commits(), 2: dict(b=Follower(priority=2, delay=0.05))},
+        {},
+    ),
 
     # Large commits
     Situation("an overloaded leader commits several writes at once", {2: commits(BATCH)}, {}),
