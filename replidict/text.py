@@ -49,3 +49,8 @@ def counted(count: int, noun: str, plural: str = "") -> str:
 def printable(text: str, most: int = 300) -> str:
     """Shorten text from another node, and replace unprintable characters, so that it can be logged."""
     return "".join(char if char.isprintable() else "?" for char in text[:most])
+
+
+def is_utf8(text: str) -> bool:
+    """Whether a text can be encoded as UTF-8. One with a lone surrogate can't."""
+    return text.isascii() or text == text.encode(errors="ignore").decode()

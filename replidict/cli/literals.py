@@ -44,7 +44,7 @@ from replidict.fsm.values.codec import decode
 from replidict.fsm.values.decoding import MAX_DEPTH
 from replidict.fsm.values.printing import Json, literal, to_json
 from replidict.options import MiB
-from replidict.text import brief
+from replidict.text import brief, is_utf8
 
 
 def utf8(text: str) -> str:
@@ -232,9 +232,7 @@ def shown(value: Any, as_literal: bool = False, allowed: str | None = "") -> str
         return literal(value)
     if allowed is not None and any(unicodedata.category(each) == "Cc" and each not in allowed for each in value):
         return literal(value)
-    try:
-        value.encode()
-    except UnicodeEncodeError:  # the text has lone surrogates, which can't be printed
+    if not is_utf8(value):  # lone surrogates can't be printed
         return literal(value)
     return value
 

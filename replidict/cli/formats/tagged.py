@@ -28,7 +28,7 @@ import msgspec
 from replidict.cli.formats.strict import unique_members
 from replidict.cli.output import shortened
 from replidict.fsm.values.codec import decode, encode
-from replidict.text import MAX_INT_BITS, brief
+from replidict.text import MAX_INT_BITS, brief, is_utf8
 
 
 def _from_iso(kind: type[dt.datetime] | type[dt.time], text: str) -> dt.datetime | dt.time:
@@ -92,14 +92,14 @@ def to_tagged(value: Any) -> Any:
         return value
     if kind is int and value.bit_length() <= MAX_INT_BITS:
         return value
-    if kind is str and _is_unicode(value):
+    if kind is str and is_utf8(value):
         return value
     if kind is float and math.isfinite(value):
         return value
     if kind is list:
         return [*map(to_tagged, value)]
     if kind is dict:
-        has_text_keys = all(type(key) is str and _is_unicode(key) for key in value)
+        has_text_keys = all(type(key) is str and is_utf8(key) for key in value)
         if has_text_keys and not _is_tag(value):
             return {key: to_tagged(item) for key, item in value.items()}
         return {"$dict": [[to_tagged(key), to_tagged(item)] for key, item in value.items()]}
@@ -118,14 +118,6 @@ def _tagged_scalar(value: Any) -> dict[str, str]:
             if encode(_READERS[name](text)) == encode(value):
                 return {f"${name}": text}
     return {"$msgpack": b64encode(encode(value)).decode()}
-
-
-def _is_unicode(text: str) -> bool:
-    try:
-        text.encode()
-    except UnicodeEncodeError:  # it has lone surrogates
-        return False
-    return True
 
 
 def _is_tag(value: dict[str, Any]) -> bool:
