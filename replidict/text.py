@@ -54,3 +54,11 @@ def printable(text: str, most: int = 300) -> str:
 def is_utf8(text: str) -> bool:
     """Whether a text can be encoded as UTF-8. One with a lone surrogate can't."""
     return text.isascii() or text == text.encode(errors="ignore").decode()
+
+
+def text_or_bytes(data: bytes) -> str | bytes:
+    """Return data as a str if it is UTF-8, and unchanged otherwise."""
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return data

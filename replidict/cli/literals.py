@@ -44,7 +44,7 @@ from replidict.fsm.values.codec import decode
 from replidict.fsm.values.decoding import MAX_DEPTH
 from replidict.fsm.values.printing import Json, literal, to_json
 from replidict.options import MiB
-from replidict.text import brief, is_utf8
+from replidict.text import brief, is_utf8, text_or_bytes
 
 
 def utf8(text: str) -> str:
@@ -212,14 +212,6 @@ def from_input(data: bytes, literal: bool) -> Any:
     if isinstance(value, bytes):
         raise click.UsageError("standard input is not UTF-8, so not a literal: leave out --literal")
     return read(value.removeprefix("\ufeff"), literal, "standard input")
-
-
-def text_or_bytes(data: bytes) -> str | bytes:
-    """Return data as a str if it is UTF-8, and unchanged otherwise."""
-    try:
-        return data.decode()
-    except UnicodeDecodeError:
-        return data
 
 
 def shown(value: Any, as_literal: bool = False, allowed: str | None = "") -> str:

@@ -12,8 +12,7 @@ import click
 import msgspec
 
 from replidict.cli.formats.source import FileEntry, InvalidFile
-from replidict.cli.literals import text_or_bytes
-from replidict.text import counted
+from replidict.text import counted, text_or_bytes
 
 T = TypeVar("T")
 
