@@ -175,6 +175,15 @@ def signal_self(number: int) -> None:
 # -- files ------------------------------------------------------------------------------------------------------------
 
 
+def inode_of(path: Path) -> tuple[int, int]:
+    """Return a path's device and inode, or (0, 0) if it doesn't exist. SQLite identifies files by this pair."""
+    try:
+        status = path.stat()
+    except OSError:
+        return 0, 0
+    return status.st_dev, status.st_ino
+
+
 def sqlite_uri(path: Path) -> str:
     """Return the URI with which SQLite opens a file. It takes no host, so a network share goes into the URI's path."""
     # From Python 3.14 on, `Path.as_uri` would import `urllib.request` and `ssl`, which takes long.

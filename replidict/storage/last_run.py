@@ -29,7 +29,7 @@ from pathlib import Path
 import msgspec
 
 from replidict.options import Options
-from replidict.runtime.operating_system import BINARY
+from replidict.runtime.operating_system import BINARY, inode_of
 from replidict.signals import ignoring, reraise_signal
 from replidict.storage.atomic_files import remove
 from replidict.storage.store import Store
@@ -83,7 +83,7 @@ class LastRun:
         self._known_boot = boot_id is not None
         self._create_flag = os.O_CREAT  # only for the first write, so that an emptied directory stays empty
         node = store.member.identity.cluster_id, store.member.identity.node_id
-        run = _RunRecord(boot_id or "", node, _inode(directory))
+        run = _RunRecord(boot_id or "", node, inode_of(directory))
         self._run = run
         previous_run = _read(self._path)
         if previous_run is not None:
@@ -174,7 +174,7 @@ class LastRun:
 
     def _write(self) -> None:
         """Overwrite the file in place. If that fails, delete it, because an outdated offset could expire keys early."""
-        if _inode(self._path.parent) != self._run.directory:
+        if inode_of(self._path.parent) != self._run.directory:
             return  # the directory may have been replaced by that of another node
         create = self._create_flag
         self._create_flag = 0
@@ -205,11 +205,3 @@ def _read(path: Path) -> _RunRecord | None:
         if checksum == zlib.crc32(data).to_bytes(4):
             return msgspec.json.decode(data, type=_RunRecord)
     return None
-
-
-def _inode(directory: Path) -> tuple[int, int]:
-    try:
-        found = directory.stat()
-    except OSError:
-        return 0, 0  # the directory was just removed, which the node is about to notice
-    return found.st_dev, found.st_ino
