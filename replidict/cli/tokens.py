@@ -82,10 +82,7 @@ def update(
         except KeyError:
             raise Failure(f"there is no token {name!r}: `replidict token list` shows the names") from None
         updated_tokens = [each for each in d.tokens() if each.name == name]
-    if as_json:
-        print_json({"done": True, "tokens": [dataclasses.asdict(each) for each in updated_tokens]})
-    else:
-        _print_tokens(updated_tokens)
+    _print_tokens(updated_tokens, as_json, done=True)
 
 
 @token_commands.command("list")
@@ -94,13 +91,13 @@ def update(
 def list_tokens(client: Client, as_json: bool) -> None:
     """List the names and prefixes of the tokens."""
     tokens = client.request(msg.ListTokensRequest).tokens
+    _print_tokens(tokens, as_json)
+
+
+def _print_tokens(tokens: Iterable[TokenInfo], as_json: bool, **more: bool) -> None:
     if as_json:
-        print_json({"tokens": [dataclasses.asdict(each) for each in tokens]})
-    else:
-        _print_tokens(tokens)
-
-
-def _print_tokens(tokens: Iterable[TokenInfo]) -> None:
+        print_json({**more, "tokens": [dataclasses.asdict(each) for each in tokens]})
+        return
     rows = [
         (shown(each.name), _listed(each.read), _listed(each.write), None if each.ttl is None else age(each.ttl))
         for each in tokens
