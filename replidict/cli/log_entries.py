@@ -7,10 +7,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from replidict.cli.output import (
-    shortened,
-    size,
-)
+from replidict.cli.output import shortened, size
 from replidict.errors import EncodingError
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import DEFAULT_CODEC, decode_key
