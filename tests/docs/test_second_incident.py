@@ -9,6 +9,7 @@ import shutil
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
+from secrets import token_hex
 
 import pytest
 
@@ -123,7 +124,7 @@ class Cluster(Machines):
         path = self.root / "empty"
         shutil.rmtree(path, ignore_errors=True)
         arguments = {"address": self.addresses[number], "options": OPTIONS, "timeout": 0.3, **self.units[number]}
-        with suppress(ReplidictError), ReplicatedDict(path, **arguments) as d:
+        with suppress(ReplidictError), ReplicatedDict(path, secret=self.arguments.get("secret"), **arguments) as d:
             # A node without peers is sure to lead, however slow this machine is.
             d.set(key, True, timeout=0.3 if self.units[number] else 60)
             return True
@@ -164,6 +165,32 @@ def switch_to_discover(cluster):
     for number in ALL:
         cluster.units[number] = {"discover": cluster.addresses}
         cluster.restart(number)
+
+
+def change_the_voter_count(cluster):
+    """The lowest count is the riskiest, because one empty node is then a majority."""
+    switch_to_discover(cluster)
+    for number in ALL:
+        cluster.units[number]["voter_count"] = 1
+        cluster.restart(number)
+    cluster.close()
+    assert not cluster.accepts_write_when_empty(0, "alone")
+    for number in ALL:
+        cluster.units[number]["voter_count"] = 3
+        cluster.start(number)
+    cluster.wait_for_voters()
+
+
+def rotate_the_secret(cluster):
+    old, new = token_hex(), token_hex()
+    cluster.close()
+    cluster.arguments["secret"] = old
+    for number in ALL:
+        cluster.start(number)
+    for secrets in ([old, new], [new, old], [new]):
+        cluster.arguments["secret"] = secrets
+        for number in ALL:
+            cluster.restart(number)
 
 
 def recover(cluster):
@@ -242,7 +269,7 @@ def purge_deleted_values(cluster):
 PROCEDURES = [
     only_set_up, replace_a_machine, move_a_node, switch_to_discover, recover, shrink_and_grow, undo_a_recovery,
     keep_the_older_of_two_clusters, restore_the_archive, restore_before_an_entry, copy_the_keys_to_a_new_cluster,
-    purge_deleted_values,
+    purge_deleted_values, change_the_voter_count, rotate_the_secret,
 ]  # fmt: skip
 
 
