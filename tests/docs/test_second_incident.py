@@ -306,3 +306,26 @@ def test_a_procedure_leaves_no_trap(tmp_path, monkeypatch, procedure, setup):
     ReplicatedDict.restore(cluster.archive, tmp_path / "restored")
     with ReplicatedDict(tmp_path / "restored") as d:
         assert d.snapshot() == latest
+
+
+def test_the_data_outlives_a_second_cluster_of_empty_founders(tmp_path):
+    """The two clusters have the same id, and the one with the data has no majority."""
+    with closing(Cluster(tmp_path, "peers")) as cluster:
+        cluster.create()
+        cluster.write(0, "old")
+        cluster.close()
+        for number in (1, 2):
+            cluster.wipe(number)
+            cluster.start(number, archive=None)
+        cluster.nodes[1]["stray"] = True
+        cluster.start(0)
+        wait_until(lambda: cluster.nodes[0].status().other_cluster, "the clusters meet")
+        cluster.close()
+
+        as_told("run `replidict restore node.other saved` and `replidict export --node ./saved`")
+        cluster.command("restore", cluster.path(1), tmp_path / "saved")
+        assert "stray" in cluster.command("export", "--node", tmp_path / "saved")
+        as_told("from its own directories only")
+        cluster.recover(0)
+        cluster.grow_from(0)
+        cluster.assert_one_cluster("old")
