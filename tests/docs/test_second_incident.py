@@ -113,7 +113,7 @@ class Cluster(Machines):
         self.grow_from(0)
 
     def move_abandoned_folder(self):
-        as_told("another cluster id than `replidict status`, move the folder that it names out of the archive")
+        as_told("another cluster id than `replidict status`, move the folder that it names in its first line")
         newest = json.loads(self.command("inspect", self.archive, "--json"))
         assert newest["cluster_id"] != self.nodes[0].status().cluster_id
         Path(newest["archive"]).rename(self.root / "abandoned")
