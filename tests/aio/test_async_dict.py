@@ -9,7 +9,6 @@ import inspect
 import re
 import threading
 import warnings
-import weakref
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -176,7 +175,7 @@ def test_no_method_is_missing() -> None:
         "edit", "on_change",
     }  # fmt: skip
     names = {name for name in dir(ReplicatedDict) if not name.startswith("_")} - only_blocking
-    assert {name for name in dir(AsyncDict) if not name.startswith("_")} == names | {"read", "sync"}
+    assert {name for name in dir(AsyncDict) if not name.startswith("_")} == names | {"read"}
     assert {name for name in names if not inspect.iscoroutinefunction(getattr(AsyncDict, name))} == not_coroutines
     for name in names - {"revision"}:
         of_blocking, of_async = (
@@ -189,18 +188,6 @@ def test_no_method_is_missing() -> None:
     assert inspect.signature(aio.attach).parameters == inspect.signature(ReplicatedDict.attach).parameters
     assert inspect.signature(aio.connect).parameters == inspect.signature(ReplicatedDict.connect).parameters
     assert {inspect.signature(each).return_annotation for each in (aio.open, aio.attach, aio.connect)} == {"Opening"}
-
-
-def test_a_sub_dict_and_its_aio_are_no_reference_cycle(d: Dict) -> None:
-    """Each leads to the other, but both are freed without the garbage collector. The `aio` also works alone."""
-    view = d.sub("p/")
-    a = view.aio
-    assert view.aio is a and a.sync is view
-    references = [weakref.ref(view), weakref.ref(a)]
-    del view
-    a.sync["key"] = 1
-    del a
-    assert [each() for each in references] == [None, None] and d["p/key"] == 1
 
 
 @pytest.mark.needs_copy("a read that needs the node must be awaited")
