@@ -223,8 +223,9 @@ def two_histories(other: str) -> str:
     """Return what to tell the operator of a node that has met another history."""
     return (
         f"{other} has another history than this node, because founders were started with empty directories. Each "
-        "history may have writes that the other lacks, so delete no directory. If a volume is not mounted, mount it "
-        "and restart its node. Otherwise choose one history. If it has a leader, remove the other history's nodes from "
-        "it. If not, stop all nodes, and run `replidict recover` on its directories. Then start the other nodes with "
-        "new directories and join=. Once they have joined, give a recovered node join= too"
+        "history may have writes that the other lacks, so delete no directory. If a volume is not mounted, stop its "
+        "node, save its present directory elsewhere, and mount the volume. Otherwise choose one history. If it has a "
+        "leader, remove the other history's nodes from it. If not, stop all nodes, and run `replidict recover` on its "
+        "directories. Then start the other nodes with new directories and join=. Once they have joined, give a "
+        "recovered node join= too"
     )
