@@ -95,6 +95,25 @@ def test_a_crash_leaves_no_gap(tmp_path, monkeypatch):
     assert [each.value for each in Archive(tmp_path / "crashed").history("n")] == list(range(1, 101))
 
 
+def test_the_log_is_compacted_though_every_run_is_short(tmp_path):
+    """No run writes enough for a step of the state table. The history still gets every entry."""
+    for last in range(4, 44, 4):
+        with ReplicatedDict(tmp_path, options=QUICK) as d:
+            assert d.status().log_entries < 20
+            write_up_to(d, last)
+    assert [each.value for each in Archive(tmp_path).history("n")] == list(range(1, 41))
+
+
+def test_the_log_is_compacted_though_backups_are_frequent(tmp_path):
+    """Each backup empties the buffer before a step of the state table is due. The history still gets every entry."""
+    with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+        for last in range(4, 44, 4):
+            write_up_to(d, last)
+            d.backup(tmp_path / f"{last}.db")
+        wait_until(lambda: d.status().log_entries < 20, "the Raft log is short")
+    assert [each.value for each in Archive(tmp_path / "d").history("n")] == list(range(1, 41))
+
+
 @pytest.mark.slow
 def test_the_history_is_limited(tmp_path, monkeypatch):
     """The history never exceeds its size limit: the node takes a snapshot, and drops the oldest revisions."""
