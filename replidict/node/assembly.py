@@ -55,7 +55,7 @@ class NodeParts(NodeListener, SnapshotListener):
         self.history.load()
         self.node.recover()
         self.history.begin()
-        self.node.store.compact()  # the earlier runs may all have been too short for that
+        self.node.store.compact()  # earlier runs may have written too little to trigger compaction
         self.automatic.begin()
 
     def stop(self) -> None:

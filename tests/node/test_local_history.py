@@ -115,6 +115,22 @@ def test_the_log_is_compacted_though_backups_are_frequent(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(user_id() != 0, reason="only root may mount a small disk")
+def test_a_long_log_does_not_prevent_opening_on_a_full_disk(tmp_path):
+    """Deleting entries takes room in the write-ahead log, so compaction has to wait."""
+    disk = tmp_path / "disk"
+    options = Options(snapshot_retain=0)
+    with small_disk(disk, "64m"):
+        with ReplicatedDict(disk / "d", options=options) as d:
+            runner_of(d).node.store.log_retain = 1000
+            write_up_to(d, 1000, bytes(900))
+        (disk / "d" / "ballast").unlink()
+        (disk / "other").write_bytes(bytes(shutil.disk_usage(disk).free - 200_000))
+        with ReplicatedDict(disk / "d", options=options) as d:
+            assert d["n"] == 1000
+
+
+@pytest.mark.slow
 def test_the_history_is_limited(tmp_path, monkeypatch):
     """The history never exceeds its size limit: the node takes a snapshot, and drops the oldest revisions."""
     monkeypatch.setattr(local_history, "LIMIT", 200_000)
