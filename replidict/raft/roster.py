@@ -224,8 +224,8 @@ def two_histories(other: str) -> str:
     return (
         f"{other} has another history than this node, because founders were started with empty directories. Each "
         "history may have writes that the other lacks, so delete no directory. If a volume is not mounted, stop its "
-        "node, save its present directory elsewhere, and mount the volume. Otherwise choose one history. If it has a "
-        "leader, remove the other history's nodes from it. If not, stop all nodes, and run `replidict recover` on its "
-        "directories. Then start the other nodes with new directories and join=. Once they have joined, give a "
+        "node, move its directory elsewhere, mount the volume, and start the node. Otherwise choose one history. If it "
+        "has a leader, remove the other history's nodes from it. If not, stop all nodes, and run `replidict recover` "
+        "on its directories. Then start the other nodes with new directories and join=. Once they have joined, give a "
         "recovered node join= too"
     )

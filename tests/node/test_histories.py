@@ -118,7 +118,7 @@ def test_missing_volumes_are_mounted(site: Site, caplog: pytest.LogCaptureFixtur
     for name, others in {"a": "bc", "b": "a", "c": "a"}.items():
         expected = {site.addresses[each] for each in others}
         wait_until(lambda d=site.nodes[name], e=expected: set(d.status().other_cluster) == e, "it is reported")
-        site.says(name, "delete no directory. If a volume is not mounted, stop its node, save its present")
+        site.says(name, "delete no directory. If a volume is not mounted, stop its node, move its directory")
     with pytest.raises(NotCommitted, match="another history"):
         site.nodes["b"].set("key", "third", timeout=0.1)
 
