@@ -229,9 +229,11 @@ async def test_answers_of_a_step_come_together(replidict_dict: Dict, monkeypatch
     woken: list[int] = []
 
     await a.set("x", 0)  # opens the session
-    await a.barrier()
+    await asyncio.to_thread(d.barrier)
     loop = asyncio.get_running_loop()
     [inbox] = a._driver._inboxes.values()
+    # A write may see its answer before the node wakes the event loop.
+    await until(lambda: not inbox._scheduled, "the event loop has been woken for the first write")
     wake = loop.call_soon_threadsafe
 
     def counted(*args: Any, **kwargs: Any) -> asyncio.Handle:
