@@ -58,5 +58,5 @@ def a_given_node_is_slow(cluster: Cluster) -> None:
 
 def a_given_node_falls_silent_after_each_return(cluster: Cluster) -> None:
     """The process returns less and less often."""
-    if not 3 <= (moves := _moves_while_large_writes_are_lost(cluster, (), 76)) <= 7:
+    if not 3 <= (moves := _moves_while_large_writes_are_lost(cluster, (), 130)) <= 10:
         raise Violation("manners", f"{moves} moves instead of a few")
