@@ -20,10 +20,13 @@ from benchmarks.systems.clients import open_store
 from benchmarks.systems.store import Store, Value
 
 SAMPLE = 4096
-"""How many keys each thread cycles through, except in `writes`."""
+"""How many keys each thread cycles through, except in `writes` and `reads`."""
 
 MOST_WRITES_PER_SECOND = 30_000
 """`writes` draws enough keys for this rate. With a short list, it would change only a part of a large dict."""
+
+MOST_READ_KEYS = 150_000
+"""`reads` draws at most this many keys. With a short list, their values would stay in the processor's cache."""
 
 TEXT = "a short string"
 
@@ -105,7 +108,7 @@ class Jobs:
         store: Any = self._store  # not every system can pipeline
         value = value_of(kind, value_bytes)
         count = min(int(seconds * MOST_WRITES_PER_SECOND), 5 * keys)  # five draws per key miss under 1% of the keys
-        drawn = [key_of(number) for number in self._random.choices(range(keys), k=max(count, threads))]
+        drawn = self._draw(keys, max(count, threads))
         if pipelined:
             return dict(store.pipelined_writes(drawn, value, threads, seconds))
         by_thread = [drawn[number::threads] for number in range(threads)]
@@ -116,23 +119,29 @@ class Jobs:
     ) -> dict[str, Any]:
         """Like `writes`, for reads that are "local" or "linearizable", or local reads of a "record"."""
         store: Any = self._store
+        drawn = self._draw(keys, max(min(5 * keys, MOST_READ_KEYS), threads))
         if pipelined:
-            return dict(store.pipelined_reads(samples(1, keys)[0], threads, seconds, local=kind != "linearizable"))
+            return dict(store.pipelined_reads(drawn, threads, seconds, local=kind != "linearizable"))
         get_record = getattr(store, "get_record", store.get)  # only etcd leaves the decoding to its caller
         operations = {"local": store.get, "linearizable": store.strong_get, "record": get_record}
-        return run_threads(operations[kind], samples(threads, keys), seconds)
+        by_thread = [drawn[number::threads] for number in range(threads)]
+        return run_threads(operations[kind], by_thread, seconds)
 
-    def first_reads(self) -> dict[str, Any]:
+    def _draw(self, keys: int, count: int) -> list[str]:
+        """Return `count` random keys out of `keys`."""
+        return [key_of(number) for number in self._random.choices(range(keys), k=count)]
+
+    def first_reads(self, *, keys: int) -> dict[str, Any]:
         """Time half of the 100,000 local reads that replidict checks for lost changes."""
         self._store.barrier()  # reads of absent keys would not count
-        return run_each(self._store.get, samples(1, 1000)[0][:1000] * 50)
+        return run_each(self._store.get, self._draw(keys, 50_000))
 
-    def mean_get(self, *, keys: int = 1000, rounds: int = 200) -> float:
+    def mean_get(self, *, keys: int = 1000, count: int = 200_000) -> float:
         """Return the mean time of a local `get` in a plain loop, in microseconds."""
-        return mean_microseconds(self._store.get, samples(1, keys)[0][:keys], rounds)
+        return mean_microseconds(self._store.get, self._draw(keys, count))
 
     def fill(self, *, keys: int = 1000) -> None:
-        """Store the short strings that `reads` reads."""
+        """Store a short string under each key."""
         self._store.update({key_of(number): TEXT for number in range(keys)})
 
     def fill_with_records(self, *, keys: int = 1000) -> None:

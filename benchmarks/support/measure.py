@@ -108,10 +108,9 @@ def run_paced(operation: Callable[[], object], per_second: float | None, seconds
     return summary(record, before - start)
 
 
-def mean_microseconds(operation: Operation, keys: Sequence[str], rounds: int) -> float:
+def mean_microseconds(operation: Operation, keys: Sequence[str]) -> float:
     """Return the mean time of a call in a plain loop, for calls that are faster than reading the clock."""
     start = perf_counter()
-    for _ in range(rounds):
-        for key in keys:
-            operation(key)
-    return (perf_counter() - start) / (rounds * len(keys)) * 1e6
+    for key in keys:
+        operation(key)
+    return (perf_counter() - start) / len(keys) * 1e6

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import logging
 import os
@@ -464,8 +465,20 @@ def test_hashicorp_raft_is_looked_for_where_go_finds_it() -> None:
     hashicorp/raft would count as not installed, and be skipped silently.
     """
     program = (ROOT / "benchmarks/systems/hashicorp_raft/main.go").read_text()
-    imported = {hashicorp.GOPATH / "src" / name for name in re.findall(r'"(github\.com/\S+)"', program)}
+    imported = set(re.findall(r'"(github\.com/\S+)"', program))
     assert set(hashicorp.PACKAGES) <= imported
+
+
+def test_the_version_of_hashicorp_raft_is_that_of_the_sources_in_gopath(tmp_path, monkeypatch):
+    """They are built instead of any that are installed, so the installed version must not be reported."""
+    workspace = tmp_path / "gocode"
+    (workspace / "src" / hashicorp.RAFT).mkdir(parents=True)
+    monkeypatch.setenv("GOPATH", f"{tmp_path / 'empty'}{os.pathsep}{workspace}")
+    assert hashicorp.source_version() == "unknown"
+    changelog = tmp_path / "doc" / hashicorp.DEBIAN_PACKAGE / "changelog.Debian.gz"
+    changelog.parent.mkdir(parents=True)
+    changelog.write_bytes(gzip.compress(b"golang-github-hashicorp-raft (9.8.7-1) unstable; urgency=medium\n"))
+    assert hashicorp.source_version() == "9.8.7-1"
 
 
 @pytest.mark.skipif(hashicorp.missing() is not None, reason="Go or hashicorp/raft is not installed")
@@ -474,7 +487,6 @@ def test_hashicorp_raft_takes_writes_and_reads(tmp_path: Path) -> None:
     with cluster(tmp_path, "hashicorp/raft", 3) as members:
         client = members.at("leader")
         members.fill(2000)
-        client.call("fill")
         assert client.call("reads", threads=2, seconds=0.1, kind="linearizable")["count"] > 0
         written = client.call("writes", threads=2, seconds=0.1)
         assert written["count"] > 0 and written["errors"] == 0

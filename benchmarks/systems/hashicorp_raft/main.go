@@ -199,8 +199,6 @@ func perform(node *raft.Raft, state *store, request Request) (interface{}, error
 		value := make([]byte, size)
 		rand.Read(value)
 		return run(request, func(key string) error { return node.Apply(command(key, value), timeout).Error() }), nil
-	case "fill":
-		return nil, load(node, 1000, []byte("a short string"))
 	case "load":
 		return nil, load(node, request.Arguments.Keys, make([]byte, request.Arguments.ValueBytes))
 	case "reads":
