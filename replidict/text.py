@@ -46,6 +46,14 @@ def counted(count: int, noun: str, plural: str = "") -> str:
     return f"{count:,} {noun_for(count, noun, plural)}"
 
 
+def age(seconds: float) -> str:
+    """Format a duration as human-readable text."""
+    for unit, factor in (("days", 86400), ("hours", 3600), ("minutes", 60)):
+        if seconds >= 2 * factor:
+            return f"{seconds / factor:.0f} {unit}"
+    return counted(round(max(seconds, 0)), "second")
+
+
 def printable(text: str, most: int = 300) -> str:
     """Shorten text from another node, and replace unprintable characters, so that it can be logged."""
     return "".join(char if char.isprintable() else "?" for char in text[:most])
