@@ -311,4 +311,4 @@ LOG_RETAIN_BYTES = 64 * 1024 * 1024
 """A node normally keeps at most this many bytes of log entries."""
 
 KEEP_BYTES = 256 * 1024 * 1024
-"""If the log is larger than this, old entries are deleted even if they have not been archived yet."""
+"""The log keeps the entries that the history or the archive still lacks, unless they take more bytes than this."""

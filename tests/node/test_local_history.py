@@ -95,13 +95,23 @@ def test_a_crash_leaves_no_gap(tmp_path, monkeypatch):
     assert [each.value for each in Archive(tmp_path / "crashed").history("n")] == list(range(1, 101))
 
 
-def test_the_log_is_compacted_though_every_run_is_short(tmp_path):
-    """No run writes enough for a step of the state table. The history still gets every entry."""
-    for last in range(4, 44, 4):
-        with ReplicatedDict(tmp_path, options=QUICK) as d:
-            assert d.status().log_entries < 20
-            write_up_to(d, last)
-    assert [each.value for each in Archive(tmp_path).history("n")] == list(range(1, 41))
+@pytest.mark.parametrize("changes_a_key", [False, True])
+def test_a_gap_is_reported_only_if_a_key_has_changed_in_it(tmp_path, recwarn, changes_a_key):
+    """A quiet node drops old segments that have nothing but renewals of leases."""
+    with ReplicatedDict(tmp_path, options=QUICK) as d:
+        automatic = runner_of(d).parts.automatic
+        d["n"] = 1
+        automatic._take()
+        if changes_a_key:
+            d["other"] = 1
+        for _ in range(20):
+            d.expire("n", 3600)  # a log entry without a revision
+        automatic._take(extra=True)
+        del d["n"]
+    ReplicatedDict(tmp_path, options=QUICK).close()  # writes any segment that is still due
+    min(tmp_path.glob("history/*/*.log")).unlink()
+    assert [each.kind for each in Archive(tmp_path).history("n")] == ["set", "delete"]
+    assert any("is missing" in str(each.message) for each in recwarn) == changes_a_key
 
 
 def test_the_log_is_compacted_though_backups_are_frequent(tmp_path):

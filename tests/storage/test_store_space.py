@@ -87,6 +87,20 @@ def test_the_log_keeps_what_any_keeper_needs(node: Rig) -> None:
     assert (node.log.start.index, node.store.is_held_back) == (8, False)
 
 
+@pytest.mark.parametrize(("bytes_too_many", "is_kept"), [(0, True), (1, False)])
+def test_only_what_a_keeper_needs_counts_towards_its_limit(
+    node: Rig, monkeypatch: pytest.MonkeyPatch, bytes_too_many: int, is_kept: bool
+) -> None:
+    """Short runs of 1.1.0 have left very long logs, of which the history lacks only the end."""
+    node.put_many("k", 8)
+    node.store.write_changes()
+    node.store.log_retain = 0
+    node.store.add_keeper(Keeper(7))
+    monkeypatch.setattr(log, "KEEP_BYTES", node.log.bytes_after(7) - bytes_too_many)
+    node.store.compact()
+    assert node.log.start.index == (7 if is_kept else node.log.last_index)
+
+
 @pytest.mark.parametrize("reason", ["large log", "full disk", "exhausted disk"])
 def test_a_keeper_cannot_make_the_log_fill_the_disk(
     node: Rig, disk: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, reason: str
