@@ -516,6 +516,12 @@ def test_the_size_check_reads_a_shared_schema_once():
     assert not _may_shrink(schema)
 
 
+@pytest.mark.parametrize("kind", ["json", "typed-dict"])
+def test_the_size_check_finds_what_shrinks_in_a_labelled_union(kind):
+    """Such a field may be stored shorter than it is in memory, so its size is no reason to refuse the model."""
+    assert _may_shrink({"type": "union", "choices": [({"type": kind}, "label")]})
+
+
 def test_a_model_is_stored_whose_references_only_its_owner_resolves(d):
     """Measuring the inner model needs no adapter of its own."""
 

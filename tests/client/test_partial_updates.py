@@ -216,6 +216,13 @@ def test_a_caller_finds_the_copy_at_least_as_new_as_its_answer(served, process):
     assert seen == [["a/2", "a/3"]]
 
 
+def test_a_copy_without_a_connection_is_not_loading(served, process):
+    """Loading suspends the timeout, so a program would otherwise keep waiting for a node that is gone."""
+    process.link.connection.other.close()
+    served.until(lambda: not process.copy.reads.is_served, "the process has lost its connection")
+    assert not process.copy.is_receiving_state
+
+
 def test_half_an_update_is_not_applied(served, process, monkeypatch):
     """It is dropped with its connection, and so are the first rows of an answer."""
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 1)

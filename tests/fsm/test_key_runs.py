@@ -223,6 +223,17 @@ def test_after_a_restart_each_check_sorts_a_part_of_the_keys(heartbeat, monkeypa
     assert heartbeat.call_count > len(USERS) / key_runs.RUN
 
 
+@pytest.mark.parametrize("steps_left", [2, 3, 4])
+def test_a_key_is_found_that_is_added_while_older_ones_are_sorted(steps_left, monkeypatch):
+    """That holds even if the older keys take exactly as many steps as one search may."""
+    monkeypatch.setattr(key_runs, "RUN", 10)
+    monkeypatch.setattr(key_runs, "STEPS_MAX", 3)
+    machine = machine_with(*USERS[: key_runs.RUN * (steps_left + 1)])
+    machine.key_runs.advance(machine.next_position)
+    perform(machine, put("a/1", 0))
+    assert machine.keys_under("a/") == ["a/1"]
+
+
 def test_the_runs_stay_few_and_short(monkeypatch):
     """A check after each new key doesn't leave a run for each, and no step merges all keys."""
     monkeypatch.setattr(key_runs, "MERGED_MAX", 100)

@@ -177,7 +177,8 @@ def test_a_refused_first_node_warns_of_the_others(tmp_path: Path, has_address: b
     addresses = free_addresses(3)
     own, *_ = addresses
     ReplicatedDict(tmp_path, address=own if has_address else None).close()
-    with pytest.raises(ValueError, match=f"To keep its data.*join={own}.*already started with peers=.*empty their"):
+    advice = f"To keep its data.*join={own}.*give this node join= too.*already started with peers=.*empty their"
+    with pytest.raises(ValueError, match=advice):
         ReplicatedDict(tmp_path, address=own, peers=addresses)
 
 

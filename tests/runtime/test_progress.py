@@ -1,6 +1,8 @@
 """Long work shows its progress, and short work shows nothing."""
 
 import logging
+import re
+import shutil
 import time
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import replace
@@ -13,8 +15,12 @@ from click.testing import CliRunner
 from replidict import ReplicatedDict
 from replidict.cli import output
 from replidict.cli.main import main
+from replidict.client.rpc import Client
 from replidict.raft import install_snapshot
 from replidict.runtime import progress
+from replidict.storage import snapshot
+from replidict.storage.archive import node_files
+from replidict.storage.recovery import survivors
 from tests.support.clusters import QUICK, free_addresses, wait_until
 from tests.support.internals import copy_of
 
@@ -136,7 +142,7 @@ def test_an_export_to_a_pipe_prints_no_progress(node, slow_down):
 
 
 def test_a_bar_at_zero_estimates_no_time(slow_down, monkeypatch, capsys):
-    """Without any progress, click would announce about an hour."""
+    """Without any progress, click would announce about an hour. The estimate appears once there is progress."""
     monkeypatch.setattr(output, "is_terminal", lambda stream: True)
     monkeypatch.setattr("click._termui_impl.isatty", lambda stream: True)
     slow_down()
@@ -144,6 +150,8 @@ def test_a_bar_at_zero_estimates_no_time(slow_down, monkeypatch, capsys):
         monkeypatch.setattr("click._termui_impl.time", SimpleNamespace(time=lambda: time.time() + 5))
         show(0)
         assert capsys.readouterr().err.rstrip().endswith("0%")
+        show(0.5)
+        assert re.search(r"50% +\d+:\d\d:\d\d", capsys.readouterr().err)
 
 
 @pytest.mark.slow
@@ -157,3 +165,45 @@ def test_loading_stays_out_of_an_export(slow_down, tmp_path, monkeypatch, comman
     result = CliRunner().invoke(main, [command, "--node", str(tmp_path)])
     assert result.exit_code == 0
     assert ("Loading" in result.stderr) == is_shown
+
+
+def test_each_survivor_has_its_share_of_the_progress(node, tmp_path):
+    """The progress doesn't start over with the second disk."""
+    node.close()
+    other = shutil.copytree(tmp_path / "d", tmp_path / "other")
+    reports = []
+    with survivors(tmp_path / "d", [other], reports.append):
+        assert reports == sorted(reports) and 0.5 in reports
+
+
+def test_ttls_count_towards_the_progress_of_a_check(d, tmp_path, monkeypatch):
+    """They are checked after the keys, so a backup in which each key has one is only half checked by then."""
+    d.set_many(dict.fromkeys(range(100), 1), ttl=1000)
+    backup = d.backup(tmp_path / "backup")
+    monkeypatch.setattr(snapshot, "CHECK_ROWS", 50)
+    reports = []
+    snapshot.check(backup.path, progress=reports.append)
+    assert reports == pytest.approx([0, 0.75, 1], abs=0.05)
+
+
+def test_checking_the_history_shows_its_progress(node, tmp_path, monkeypatch):
+    """Each snapshot has an equal share."""
+    file = node.backup(tmp_path / "backup").path
+    monkeypatch.setattr(node_files, "automatic_snapshots", lambda directory: [(file, "id")] * 2)
+    reports = []
+    assert node_files.damage_in_history(tmp_path, reports.append) == []
+    assert set(reports) == {0, 0.5}
+
+
+def test_a_download_keeps_its_progress_while_it_waits(tmp_path):
+    """The progress doesn't fall back to zero between two chunks."""
+
+    def stream(request):
+        for _ in range(2):
+            client.meanwhile()
+            yield SimpleNamespace(data=b"x", total_bytes=2)
+
+    client = SimpleNamespace(stream=stream)
+    reports = []
+    Client.download_backup(client, tmp_path / "backup", reports.append)
+    assert reports == [0, 0.5, 0.5, 1]

@@ -275,6 +275,7 @@ def test_priority_0_beats_speed():
         pytest.param("abt", "ab tr", "a", "ab", id="it would lose a replica for the voter"),
         pytest.param("abt", "ab tb", "a", "ab tb", id="it misses the voter, too"),
         pytest.param("abcdt", "ab", "cd", "ab", id="others reach the voter, too"),
+        pytest.param("abcdt", "ab cr dr", "a", "ab", id="others reach the voter, but miss a replica"),
         pytest.param("abcdt", "ac ad bc bd", "t", "ac ad bc bd", id="it alone reaches both sites"),
     ],
 )

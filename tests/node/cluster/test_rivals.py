@@ -323,6 +323,7 @@ def test_the_commands_are_for_one_machine(machines):
         output = " ".join(run(address, *arguments).output.split())
         assert "on one machine only. A member that has lost its disk needs an empty directory instead" in output
         assert "--help" in arguments or "Once they have joined, give this node --join too" in output
+        assert "--help" in arguments or "leave out --bootstrap and --peer" in output
 
 
 def test_a_freshly_restored_directory_has_lost_no_write(twins):

@@ -5,19 +5,22 @@ from unittest.mock import Mock, patch
 
 import pytest
 
+from replidict.calls.answers import finds_nothing
 from replidict.errors import StorageError
 from replidict.fsm import commands as cmd
+from replidict.fsm.queues import key_of
 from replidict.fsm.values.codec import decode, decode_key, encode_key
 from replidict.local_copy.reads import Read
 from replidict.messages import effects as fx
 from replidict.messages.copy_messages import AskQuery
-from replidict.messages.queries import Count, Expected, Find, Pairs, encode_query
+from replidict.messages.queries import Count, Expected, Find, Pairs, ReadEntries, encode_query
 from replidict.node.serving import chunks, pending_queries
 from replidict.node.serving.pending_queries import PendingQueries
 from replidict.raft.replication import Replication
 from replidict.transport.framing import WireError
 from tests.simulator.connected import both_ways, connected
 from tests.support.partial_copies import ask, serving
+from tests.support.state_machine import new_state_machine, perform
 from tests.support.storage import put
 
 KEYS = ["a/1", "a/2", "a/3", "ab", "b"]
@@ -257,3 +260,20 @@ def test_a_linearizable_get_does_not_find_an_expired_key():
             assert owner.send() == []
         served.write(put("other", 1))
         assert owner.send() == [(0, [])]
+
+
+@pytest.mark.parametrize("query", [ReadEntries("s/"), Pairs(b"s/", limit=1, values=False)])
+def test_a_search_that_gives_up_is_no_empty_answer(query):
+    """If the keys are too many to find without a scan, the node must not skip the scan."""
+    machine = new_state_machine()
+    assert finds_nothing(machine, query)
+    perform(machine, put(key_of("s/", 1), 0))
+    assert machine.few_under("s/") is None
+    assert not finds_nothing(machine, query)
+
+
+def test_a_stream_without_entries_is_no_empty_answer():
+    """The answer must still have the stream's numbering."""
+    machine = new_state_machine()
+    machine.coordination.queues.begin("s/", jobs=False)
+    assert not finds_nothing(machine, ReadEntries("s/"))

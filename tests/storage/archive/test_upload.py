@@ -377,6 +377,8 @@ def test_readers_get_the_latest_part_while_the_old_cluster_runs(archive, node, m
     assert archive.files == before and caplog.text.count("and not this cluster's in 0001-") == 1
     assert read_part(archive, monkeypatch) == 2  # the number of the folder that readers get
     assert ("had started: memory/0001-" in caplog.text) == (old_cluster == "writes")
+    assert ("move its folder out of the archive" in caplog.text) == (old_cluster == "writes")
+    assert "stop it and move its folder away" in caplog.text  # deleting it could lose writes
 
 
 def test_a_cluster_created_over_an_unmounted_folder_does_not_hide_the_lost_one(archive, node, monkeypatch):
