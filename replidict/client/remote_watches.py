@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import groupby
 from operator import attrgetter
+from typing import NoReturn
 
 from typing_extensions import override
 
@@ -182,6 +183,11 @@ class RemoteWatches:
         """Wake the readers for which there are new changes."""
         while self._changed:
             self._changed.pop().wake()
+
+    def drop_changes(self, fail: Callable[[], NoReturn]) -> None:
+        """Call `History.drop_changes` for each watch, because the dict is closed."""
+        for history in list(self._histories.values()):
+            history.drop_changes(fail)
 
     def wake_all(self) -> None:
         """Wake all readers, because no further change will arrive."""

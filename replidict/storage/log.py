@@ -172,6 +172,11 @@ class CachedLog:
         if self._memory_bytes > self.most_memory:
             self._forget(min(applied_index, self.durable_index), self.most_memory // 2)
 
+    def drop_memory(self) -> None:
+        """Let go of the entries in memory, because the node is closed. The log keeps its length and its size."""
+        self._memory = []
+        self._memory_bytes = 0
+
     def _forget(self, last: int, enough: int) -> None:
         """Evict entries up to `last`, oldest first, until the cached entries take at most `enough` bytes."""
         count = 0
