@@ -1,17 +1,22 @@
-"""Creating a queue or a stream costs nothing for the other keys of the dict."""
+"""Creating a queue or a stream costs nothing for the other keys of the dict, and keeps the order of calls."""
 
+import asyncio
 from unittest import mock
 
 import pytest
 
 from replidict import NotCommitted
+from replidict.aio.waiting import Driver
+from replidict.api.internals import core_of
+from replidict.calls import queues
 from replidict.fsm import commands as cmd
 from replidict.fsm import key_runs, state_machine
 from replidict.fsm.key_index import KeyIndex
 from replidict.fsm.key_range import KeyRange
 from replidict.fsm.queues import key_of
+from replidict.local_copy.waiting import Pending
 from replidict.node.serving import chunks
-from tests.support.clusters import standing_still
+from tests.support.clusters import standing_still, wait_until
 from tests.support.internals import copy_of
 
 
@@ -56,3 +61,55 @@ def test_the_first_put_keeps_the_steps_of_a_new_copy_short(large_dict, monkeypat
     with mock.patch.object(KeyRange, "among", autospec=True, side_effect=KeyRange.among) as among:
         assert large_dict.queue("jobs/").put("hello") == 1
     assert not any(call.args[1] is copy.machine.items for call in among.call_args_list)
+
+
+@pytest.mark.parametrize("is_queue", [False, True])
+def test_the_first_entries_keep_the_order_of_the_calls(any_dict, is_queue, monkeypatch):
+    """The first task takes longest to create the stream or queue. The last one begins when that already exists."""
+    held = []
+    search = queues._revision_without_keys
+
+    def hold_first(waiter, *arguments):
+        if not held:
+            held.append(Pending(waiter))
+            yield from held[0].wait(60)
+        return (yield from search(waiter, *arguments))
+
+    async def main():
+        add = any_dict.aio.queue("new/").put if is_queue else any_dict.aio.stream("new/").append
+        first = asyncio.create_task(add("first"))
+        await until(lambda: held)
+        cancelled, second = [asyncio.create_task(add(value)) for value in ("cancelled", "second")]
+        await until(lambda: "new/" in copy_of(any_dict).known_series)
+        cancelled.cancel()
+        last = asyncio.create_task(add("last"))
+        await any_dict.aio.stream("other/").append("is not held up")
+        held[0].finish()
+        return await asyncio.gather(first, second, last)
+
+    async def until(condition):
+        await asyncio.to_thread(wait_until, condition, "the tasks have got that far")
+
+    monkeypatch.setattr(queues, "_revision_without_keys", hold_first)
+    assert asyncio.run(main()) == [1, 2, 3]
+    assert not copy_of(any_dict).task_lines
+
+
+def test_tasks_in_line_go_on_together(d):
+    """When the first one is cancelled, the others don't need an iteration of the event loop each. One with a short
+    timeout has gone on before."""
+
+    def in_line(waiter, is_held, seconds):
+        steps = Pending(waiter).wait(60) if is_held else ()
+        yield from waiter.in_order("line", steps, seconds)
+
+    async def main():
+        driver = Driver(core_of(d))
+        first, *others = [asyncio.create_task(driver.run(in_line, number == 0, 60)) for number in range(20)]
+        await asyncio.create_task(driver.run(in_line, False, 0.001))
+        assert not any(task.done() for task in others)
+        first.cancel()
+        await others[0]
+        assert all(task.done() for task in others)
+
+    asyncio.run(main())
