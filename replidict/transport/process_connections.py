@@ -149,6 +149,9 @@ class TcpDialer:
         except OSError as error:
             raise ReplidictError(reason(error)) from error
         with suppress(SecurityError, OSError):  # the old certificates stay in use
+            # The first call only notices new files. Don't leave them to the next attempt: the old certificates may
+            # have expired, and a forked child gives up as soon as all nodes have refused it.
+            self._security.read_if_replaced()
             self._security.read_if_replaced()
         me = NodeIdentity("", "", "", keeps_copy=True)
         session = WireSession(me, self._security, called=address, max_frame_bytes=FRAME_MAX)
