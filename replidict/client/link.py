@@ -253,6 +253,8 @@ class NodeLink(ABC):
         return True
 
     def _send_urgently(self, body: bytes) -> None:
+        """Send on the main connection, because bulk data causes little delay within one machine. `NetworkLink`
+        overrides this to use a second connection."""
         if self.connection is not None and not self.connection.dead:
             self.connection.send(body)
 

@@ -99,8 +99,12 @@ class OutgoingConnection(ProcessConnection):
         return connection.sent_bytes - buffered, buffered + len(connection.unsent_chunk) + connection.queued
 
     def is_open(self) -> bool:
-        """Whether the handshake is complete. Raises `SecurityError` if it has failed because of the credentials, and
-        `ReplidictError` if it has failed for another reason."""
+        """Whether the handshake is complete. If it is, this call also makes the connection ready for use: it sets
+        `max_bytes`, and installs the handler for messages. So poll this before sending anything.
+
+        Raises `SecurityError` if the handshake has failed because of the credentials, and `ReplidictError` if it has
+        failed for another reason.
+        """
         error = self._connection.error
         session = self._connection.session
         if error is not None:

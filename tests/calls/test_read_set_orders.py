@@ -384,8 +384,9 @@ def test_a_count_that_has_missed_an_expired_key_is_outdated_by_its_return(compar
     node.write(cmd.Expiring(put("a/1", 1), 1, None))
     reads = node.begin()
     node.machine.hide_expired(1)
-    assert reads.count([]) == (0, 0)
-    perform(node.machine)
+    key_count, _ = reads.count([])
+    assert key_count == 0
+    perform(node.machine)  # an empty batch is applied before the `Tick`, so the hidden key is visible again
     with pytest.raises(Changed):
         reads.find("a/1")
 

@@ -541,7 +541,9 @@ def test_snapshot_and_tail_equal_full_replay(history: list[bytes], steps: list[A
             last = disk.log.last_index
             if commands := history[last:][:appended]:
                 disk.log.append([Entry(index, 1, command) for index, command in enumerate(commands, last + 1)])
-            disk.commit(disk.log.entries_from(disk.machine.applied_index + 1, 1 << 30)[: -unapplied or None])
+            pending = disk.log.entries_from(disk.machine.applied_index + 1, 1 << 30)
+            to_apply = pending[:-unapplied] if unapplied else pending
+            disk.commit(to_apply)
             disk.store.update_table()
             if end is not None:
                 end(disk)

@@ -136,7 +136,9 @@ def test_room_on_disk_counts_before_the_zone_and_that_before_priority():
 def test_ties_follow_the_node_ids():
     """Of several equally good standbys, the one with the lowest node id is promoted, whatever its address."""
     seen = dict.fromkeys((LEADER, "a:1", "b:1", "c:1"), Observation(up_to_date=True))
-    assert final_members(one_voter_and("b:1", "a:1", "c:1", voter_count=2), seen).voters == {LEADER, "b:1"}
+    members = one_voter_and("b:1", "a:1", "c:1", voter_count=2)
+    assert members.node_ids["b:1"] < members.node_ids["a:1"] < members.node_ids["c:1"]
+    assert final_members(members, seen).voters == {LEADER, "b:1"}
 
 
 @pytest.mark.parametrize(("well_for", "voter"), [(59, LEADER), (61, "n1:1")])
