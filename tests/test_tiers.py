@@ -80,7 +80,9 @@ def test_a_failed_slow_test_can_be_repeated(run_pytest):
 def test_a_missing_package_gives_the_command_that_installs_it(run_pytest, tmp_path, package):
     """This holds for a package that conftest.py imports, and for one that only a test module does."""
     (tmp_path / f"{package}.py").write_text("import a_missing_package")
-    assert "--group test -e '.[serve,archive]'" in run_pytest(f"import {package}")
+    output = run_pytest(f"import {package}")
+    assert "`make test`" in output
+    assert "--group test -e '.[serve,archive]'" in output
 
 
 def test_a_failed_test_is_not_checked_for_leaks(run_pytest):

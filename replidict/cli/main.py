@@ -10,6 +10,7 @@ from importlib import import_module
 from typing import Any
 
 import click
+from click.core import ParameterSource
 from typing_extensions import override
 
 from replidict.cli.output import errors_as_messages, prepare_streams, require_stdout
@@ -59,6 +60,7 @@ def _load_command(name: str) -> click.Command:
         assert each.callback is not None
         each.callback = errors_as_messages()(each.callback)
         _warn_of_repeats(each)
+        _suggest_node_option(each)
     return command
 
 
@@ -72,6 +74,27 @@ def _warn_of_repeats(command: click.Command) -> None:
             if count > 1 and isinstance(option, click.Option) and not (option.multiple or option.is_flag):
                 click.echo(f"Warning: {option.opts[-1]} is given {count} times, and only the last counts", err=True)
         return parse(ctx, args)
+
+    command.parse_args = parse_args  # type: ignore[method-assign]
+
+
+def _suggest_node_option(command: click.Command) -> None:
+    """Make a command's error for an extra argument mention `--node`, if the command was run without that option."""
+    parse = command.parse_args
+
+    def parse_args(ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return parse(ctx, args.copy())
+        except click.UsageError as error:
+            source = ctx.get_parameter_source("node")  # None if the command has no such option
+            # For extra arguments, click raises a plain `UsageError`, and none of its subclasses.
+            if type(error) is not click.UsageError or source in (None, ParameterSource.COMMANDLINE):
+                raise
+            _, extra_arguments, _ = command.make_parser(ctx).parse_args(args)
+            if not extra_arguments:
+                raise
+            hint = f"To choose a node, write --node before its address or path: {ctx.command_path} --node HOST:PORT"
+            raise click.UsageError(f"{error.message}. {hint}", ctx) from None
 
     command.parse_args = parse_args  # type: ignore[method-assign]
 
@@ -109,7 +132,13 @@ class _Commands(click.Group):
     def make_context(self, *arguments: Any, **named: Any) -> click.Context:
         prepare_streams()
         with errors_as_messages():  # --help and --version print here
-            return super().make_context(*arguments, **named)
+            try:
+                return super().make_context(*arguments, **named)
+            except click.NoSuchOption as error:
+                if error.option_name != "--node":
+                    raise
+                message = "No such option --node: write it after the command, as in: status --node HOST:PORT"
+                raise click.NoSuchOption("--node", message, ctx=error.ctx) from None
 
     @override
     def invoke(self, ctx: click.Context) -> Any:

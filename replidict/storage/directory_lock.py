@@ -19,6 +19,7 @@ Rules:
 from __future__ import annotations
 
 import os
+import shlex
 import time
 import weakref
 from collections.abc import Iterator, Sequence
@@ -104,9 +105,21 @@ class LoadWatch:
         return was_touched and len(self._starts) <= LOADS_MAX
 
 
+def how_to_find_holder(directory: Path) -> str:
+    """Return advice for somebody who believes that no process has this directory open."""
+    if os.name == "nt":  # Windows has neither job control nor lsof
+        return "The program may be running in another window"
+    return (
+        "A program that was suspended with Ctrl-Z keeps the directory open: type `fg` in its terminal, then press "
+        f"Ctrl-C. To find the process, run `lsof {shlex.quote(str(directory / NAME))}`"
+    )
+
+
 def not_stopped(directory: Path) -> InUseError:
     """Return the error for a command that needs a stopped node. `share=True` would not help it."""
-    return InUseError(f"{directory} is in use by a running node: first stop all programs that use it")
+    return InUseError(
+        f"{directory} is in use by a running node: first stop all programs that use it. {how_to_find_holder(directory)}"
+    )
 
 
 def in_use(directory: Path) -> InUseError:
@@ -119,7 +132,8 @@ def in_use(directory: Path) -> InUseError:
         )
     return InUseError(
         f"{directory} is in use by another process, such as a second worker or the reloader of a web server: stop "
-        "that process. If several programs need the dict at once, pass share=True in each of them"
+        "that process. If several programs need the dict at once, pass share=True in each of them. "
+        f"{how_to_find_holder(directory)}"
     )
 
 

@@ -107,6 +107,10 @@ SERVE = "serve --addr localhost:{port} --http :{port} --bootstrap"
         # The program that writes the input may take longer than a node keeps an idle client connected.
         ("set k --literal", "standard input is not UTF-8"),
         ("watch a --prefix b", "give KEY or --prefix, not both"),
+        ("status localhost:{port}", "status --node HOST:PORT"),
+        ("token list localhost:{port}", "token list --node HOST:PORT"),
+        ("get localhost:{port} k", "get --node HOST:PORT"),
+        ("--node localhost:{port} status", "write it after the command"),
         ("set k -5", "set KEY -- -5"),
         ("set k --litera", "Did you mean"),
         ("keys --prefix a/", "the prefix is an argument: keys PREFIX"),

@@ -193,6 +193,7 @@ def test_one_disk_is_lost(site: Site) -> None:
     site.set_aside("c")
     site.start("abc")
     site.says("c", f"remove {site.addresses['c']} from the cluster, then start it with a new directory and join=")
+    site.says("c", f"`replidict remove {site.addresses['c']} --node ")
     site.nodes["a"].remove_peer(site.addresses["c"])
     site.stop("c")
     site.set_aside("c", "empty")

@@ -731,7 +731,10 @@ def test_a_member_that_has_lost_its_disk_is_refused(start: Start) -> None:
     assert founder.engine.identity_refusal(B, "id new") is None  # nothing depends on its disk yet
     founder.follow()
     assert founder.engine.identity_refusal(B, "id b") is None
-    assert "has lost its disk" in founder.engine.identity_refusal(B, "id new")
+    refusal = founder.engine.identity_refusal(B, "id new")
+    received = refusal.replace(B, "localhost:7403")[:300]  # the handshake cuts it off there
+    for part in ("has lost its disk", "replidict remove localhost:7403 --node", "join=", "let that node rejoin"):
+        assert part in received
     assert "another node than the expected" in start(DISCOVERED).engine.identity_refusal(B, "id new")
 
 

@@ -20,6 +20,7 @@ from replidict.cli.options import _read_secret
 from replidict.raft import install_snapshot
 from replidict.security import security_for
 from replidict.storage import disk_space
+from replidict.storage.directory_lock import in_use, not_stopped
 from replidict.storage.offline import inspect
 from tests.support.clusters import Dict, free_addresses, wait_until
 
@@ -209,3 +210,11 @@ def test_a_value_needs_room_in_the_log_and_in_the_database(tmp_path: Path, monke
         ):  # fmt: skip
             monkeypatch.setattr(disk_space, "reserve_of", lambda path, new=new: (500 + new, 500))
             assert disk_space.room(db, file, log_reusable) == (expected, 500)
+
+
+@pytest.mark.skipif(os.name == "nt", reason="Windows has no job control")
+@pytest.mark.parametrize("make_error", [in_use, not_stopped])
+def test_a_locked_directory_suggests_a_suspended_program(make_error) -> None:
+    """The error says how to end such a program, and gives a command that finds it."""
+    message = str(make_error(Path("/my data")))
+    assert "Ctrl-Z" in message and "`fg`" in message and "`lsof '/my data/lock'`" in message

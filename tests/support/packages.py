@@ -14,7 +14,9 @@ def how_to_install() -> str:
     extras = ",".join(settings["project"]["optional-dependencies"])
     pip = f"{shlex.quote(sys.executable)} -m pip install -c constraints.txt"
     return (
-        "A package is missing. For the quick tests, run this in the project's folder:\n"
+        "A package is missing. Run `make test` in the project's folder: it installs the packages into .venv, and runs "
+        "the quick tests. `make test-slow` does the same for the slow tests.\n"
+        "To install the packages of the quick tests for this Python instead, run:\n"
         f"    {pip} pip && {pip} --group test -e '.[serve,archive]'\n"
         "For the other tests, also run:\n"
         f"    {pip} --group dev -e '.[{extras}]'"
