@@ -1,10 +1,13 @@
 """`constraints.txt` pins every package that the Makefile installs. `make lock` brings it up to date."""
 
 import re
+import shutil
+import subprocess
 import tomllib
 from itertools import chain
 from pathlib import Path
 
+import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
@@ -28,5 +31,30 @@ def test_every_dependency_is_pinned_to_an_allowed_version():
     listed = chain(settings["project"]["dependencies"], *settings["project"]["optional-dependencies"].values(), *groups)
     versions = dict(PIN.fullmatch(line).group(1, 2) for line in LINES)
     for requirement in (Requirement(each) for each in listed if isinstance(each, str)):
+        if requirement.name == "replidict":  # a group names the project's own extras
+            continue
         version = versions.get(canonicalize_name(requirement.name))
         assert version and version in requirement.specifier, f"{requirement} is not locked: run `make lock`"
+
+
+def test_uv_installs_what_make_test_does():
+    """By default, `uv sync` would install the group `dev`, which has the packages of every tier."""
+    settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    (group,) = settings["tool"]["uv"]["default-groups"]
+    extras = re.search(r"group-test: EXTRAS := (.+)", (ROOT / "Makefile").read_text())[1]
+    assert settings["dependency-groups"][group] == [{"include-group": "test"}, f"replidict[{extras}]"]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("make"), reason="needs make")
+@pytest.mark.parametrize("target", [".package", ".group-test"])
+@pytest.mark.parametrize("has_wheels", [True, False])
+def test_the_pins_are_dropped_only_if_they_lack_wheels(tmp_path, target, has_wheels):
+    """A script stands in for pip, and records its arguments."""
+    (tmp_path / ".venv").mkdir()
+    status = 0 if has_wheels else 1
+    (tmp_path / "pip.sh").write_text(f'echo "$*" >> calls; case "$*" in *--only-binary*) exit {status};; esac')
+    make = ["make", "-f", ROOT / "Makefile", "--old-file=.venv/.pip", "PIP_UNPINNED=sh pip.sh", f".venv/{target}"]
+    subprocess.run(make, cwd=tmp_path, check=True, capture_output=True)
+    calls = (tmp_path / "calls").read_text().splitlines()
+    assert ["constraints.txt" in call for call in calls] == ([True] if has_wheels else [True, False])
