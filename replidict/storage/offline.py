@@ -97,6 +97,9 @@ class Inspected:
     roster: Mapping[str, str]
     """The ids of the founders on which the node's history has counted, by name."""
 
+    witnesses: Sequence[str]
+    """The names of the members that know another node at this founder's address (see `raft.roster`)."""
+
     superseded: str | None
     """Why the node must not be opened again, or None."""
 
@@ -217,6 +220,7 @@ def inspect(path: Path, last: int = 0, progress: Progress = no_progress) -> Insp
         refused_copy=diverged_reason if is_copy else None,
         addresses=pins.addresses | {identity.node_id: identity.address},
         roster=pins.roster,
+        witnesses=pins.witnesses,
         superseded=_note_if_any(path / directory.SUPERSEDED),
         marked=mark is not None and mark.is_readable,
         unsynced=is_unsynced(path),

@@ -454,3 +454,21 @@ def test_ctrl_c(disks: list[Path], monkeypatch: pytest.MonkeyPatch, interrupted:
     monkeypatch.setattr(recovery, "connect", lambda *arguments: Interrupting(connect(*arguments)))
     assert recover(disks[1], disks[0], "--yes").exit_code == 4
     assert (identity(disks[1]) != old) == (disks[0] / SUPERSEDED).exists() == (interrupted == "COMMIT")
+
+
+def test_it_says_that_a_node_has_met_another_history(tmp_path: Path, addresses: list[str], disks: list[Path]) -> None:
+    """The operator is sent to the runbook, even if the archive then causes a refusal. That history can still be
+    chosen."""
+    assert "another history" not in recover(disks[0], "--yes").output
+
+    path = tmp_path / "began empty"
+    with closing(Rig(path, founders=addresses)) as rig:
+        rig.store.member.set_witnesses([addresses[2]])
+        rig.perform(put("k", 0))
+    refused = recover(path, "--yes", "--archive", tmp_path / "missing")
+    done = recover(path, "--yes", "--json")
+    assert refused.exit_code == 5
+    assert json.loads(done.stdout)["done"]
+    for result in (refused, done):
+        assert f"{path}: this node has met another history, at {addresses[2]}" in result.output
+        assert '"There are two clusters"' in result.output
