@@ -240,6 +240,10 @@ as_json_option = click.option(
     "--json", "as_json", is_flag=True, callback=_print_json, help="Print the result as one line of JSON."
 )
 
+changes_as_json_option = click.option(
+    "--json", "as_json", is_flag=True, callback=_print_json, help="Print one line of JSON for each change."
+)
+
 
 def node_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the connection options to a command, which receives them as `node`, `timeout` and `protection`."""
