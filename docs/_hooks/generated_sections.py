@@ -1,6 +1,7 @@
 """An MkDocs hook that includes the help of the command.
 
 It replaces whatever stands between `<!-- site: commands -->` and `<!-- end -->`. That text is for readers of a clone.
+So is the text after `<!-- site: nothing -->`, which the site leaves out.
 """
 
 import re
@@ -11,6 +12,7 @@ import click
 from replidict.cli.main import main
 
 PLACEHOLDER = re.compile(r"<!-- site: commands -->.*?<!-- end -->", re.DOTALL)
+ONLY_IN_A_CLONE = re.compile(r"<!-- site: nothing -->.*?<!-- end -->", re.DOTALL)
 
 
 def commands() -> str:
@@ -27,5 +29,6 @@ def _help_sections(command: click.Command, name: str, parent: click.Context | No
 
 
 def on_page_markdown(markdown: str, **_: object) -> str:
-    """Replace the placeholder with the help."""
+    """Replace the placeholder with the help, and remove the text that is only for a clone."""
+    markdown = ONLY_IN_A_CLONE.sub("", markdown)
     return PLACEHOLDER.sub(lambda _: commands(), markdown)
