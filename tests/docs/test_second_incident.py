@@ -107,13 +107,20 @@ class Cluster(Machines):
         self.start(number)
         self.wait_for_voters()
 
+    def replace_peers_with_join(self):
+        """Restart the remaining founders with `join=`, after machine 0 has joined anew."""
+        for number in ALL:
+            if "peers" in self.units[number]:
+                self.set_join(number, 0)
+                self.restart(number)
+
     def restore_from(self, source, *options):
         self.wipe(0)
         self.command("restore", source, self.path(0), "--address", self.addresses[0], *options)
         self.grow_from(0)
 
     def move_abandoned_folder(self):
-        as_told("another cluster id than `replidict status`, move the folder that it names in its first line")
+        as_told("another cluster id than `replidict status`, move the folder in the line `archive`")
         newest = json.loads(self.command("inspect", self.archive, "--json"))
         assert newest["cluster_id"] != self.nodes[0].status().cluster_id
         Path(newest["archive"]).rename(self.root / "abandoned")
@@ -141,6 +148,8 @@ def only_set_up(cluster):
 def replace_a_machine(cluster):
     cluster.stop(0)
     cluster.replace_member(0)
+    as_told("On every node that still has `peers=`, replace it with `join=` and another member's address")
+    cluster.replace_peers_with_join()
 
 
 def move_a_node(cluster):
@@ -158,6 +167,8 @@ def move_a_node(cluster):
     (cluster.root / "new").rename(cluster.path(0))
     cluster.start(0)
     cluster.wait_for_voters()
+    as_told("After any change of members, replace `peers=` with `join=` on every founder", "operations/members.md")
+    cluster.replace_peers_with_join()
 
 
 def switch_to_discover(cluster):
