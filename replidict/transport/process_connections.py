@@ -79,6 +79,7 @@ class OutgoingConnection(ProcessConnection):
         super().__init__(traffic, connection)
         self._on_message = on_message
         self._security = security
+        self._has_old_certificates = security.renewed() is not None  # new files are loaded for the second attempt
         self.max_bytes = FRAME_MAX
         """The size of the largest message that the node takes, once the connection is open."""
 
@@ -103,12 +104,15 @@ class OutgoingConnection(ProcessConnection):
         `max_bytes`, and installs the handler for messages. So poll this before sending anything.
 
         Raises `SecurityError` if the handshake has failed because of the credentials, and `ReplidictError` if it has
-        failed for another reason.
+        failed for another reason, or if the next attempt will use renewed certificates.
         """
         error = self._connection.error
         session = self._connection.session
         if error is not None:
-            raise _handshake_error(error)
+            failure = _handshake_error(error)
+            if self._has_old_certificates and type(failure) is SecurityError:
+                raise ReplidictError(str(failure))  # a `SecurityError` would make a forked child give up
+            raise failure
         if session.state is not SessionState.OPEN or session.peer is None:
             return False
         if self._security.token is not None:
@@ -153,9 +157,6 @@ class TcpDialer:
         except OSError as error:
             raise ReplidictError(reason(error)) from error
         with suppress(SecurityError, OSError):  # the old certificates stay in use
-            # The first call only notices new files. Don't leave them to the next attempt: the old certificates may
-            # have expired, and a forked child gives up as soon as all nodes have refused it.
-            self._security.read_if_replaced()
             self._security.read_if_replaced()
         me = NodeIdentity("", "", "", keeps_copy=True)
         session = WireSession(me, self._security, called=address, max_frame_bytes=FRAME_MAX)

@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from replidict import ReadTimeout, ReplicatedDict
+from replidict import ReadTimeout, ReplicatedDict, ReplidictError, SecurityError
 from replidict.client.connected_runner import link_of
 from replidict.client.rpc import Client
 from replidict.security import security_for
@@ -50,14 +50,28 @@ def test_a_backup_falls_back_on_the_old_certificates(program, tmp_path, certific
     assert program.backup(tmp_path / "backup").revision == 1
 
 
-def test_the_first_attempt_to_reconnect_uses_renewed_certificates(node, program, tmp_path):
-    """A forked child would not wait for a second one, but raise `SecurityError`."""
-    renew(node, tmp_path)
+def dial_again(program):
+    """Make one attempt to connect, as the program does after a fork or a lost connection. Raises if it fails."""
     copy = copy_of(program)
     link = link_of(copy)
     connection = copy.call_and_wait(lambda: link._dialer.dial(link.host.address, link.host.target, lambda body: None))
     wait_until(lambda: copy.call_and_wait(connection.is_open), "the node has accepted the certificate")
     copy.call_and_wait(connection.close)
+
+
+def test_a_refusal_of_old_certificates_leads_to_another_attempt(node, program, tmp_path):
+    """After a `SecurityError`, a forked child would not make that attempt."""
+    renew(node, tmp_path)
+    with pytest.raises(ReplidictError) as refusal:
+        dial_again(program)
+    assert not isinstance(refusal.value, SecurityError)
+    dial_again(program)
+
+
+def test_reconnecting_works_before_the_node_trusts_the_new_certificate(program, tmp_path, certificates):
+    """The first attempt still uses the old one."""
+    (tmp_path / "good.pem").write_bytes((certificates.folder / "good.pem").read_bytes())
+    dial_again(program)
 
 
 def test_a_watch_checks_its_node_with_renewed_certificates(node, tmp_path, monkeypatch):
