@@ -101,6 +101,20 @@ def test_only_what_a_keeper_needs_counts_towards_its_limit(
     assert node.log.start.index == (7 if is_kept else node.log.last_index)
 
 
+@pytest.mark.parametrize(("room", "entries"), [(10**9, 10), (350_000, 3), (150_000, 2)])
+def test_spared_entries_take_little_of_the_disk(
+    node: Rig, monkeypatch: pytest.MonkeyPatch, room: int, entries: int
+) -> None:
+    """The archive that they are kept for may have been given up. `log_retain` entries stay in any case."""
+    node.put_many("k", 20, bytes(5000))
+    node.store.write_changes()
+    node.store.log_retain = 2
+    node.store.spared_entries = 10
+    monkeypatch.setattr(node.store, "measure", lambda: room)
+    node.store.compact()
+    assert len(node.log) == entries
+
+
 @pytest.mark.parametrize("reason", ["large log", "full disk", "exhausted disk"])
 def test_a_keeper_cannot_make_the_log_fill_the_disk(
     node: Rig, disk: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, reason: str
