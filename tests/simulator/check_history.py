@@ -44,9 +44,9 @@ class HistoryChecks:
             (segment,) = listing([name]).segments
             in_segments.update(range(segment.first, segment.last + 1))
 
-        def compact_log(retain_bytes: int | None = None) -> bool:
+        def compact_log(retain_bytes: int | None = None, *, spared_bytes: float = 0) -> bool:
             first = store.log.start.index + 1
-            has_deleted = compact(retain_bytes)
+            has_deleted = compact(retain_bytes, spared_bytes=spared_bytes)
             lost = set(range(first, store.log.start.index + 1)) - in_segments
             if lost and retain_bytes is None:
                 raise Violation("history", f"{machine.address} deletes entry {min(lost)}, which no segment has")
