@@ -37,6 +37,7 @@ def refers_to_value(*roots):
 def test_close_frees_the_values(open_dict):
     """That holds while the program still refers to the dict, a sub-dict and a watch, so no collection could help."""
     with open_dict() as d:
+        d.set_quota("a/", 1_000_000, evict=True)  # its order of eviction has the items, too
         sub = d.sub("a/")
         watch = d.watch()
         sub["1"] = VALUE

@@ -130,6 +130,11 @@ class QuotaTable:
         table._assign(prefix, account or self.enclosing(prefix))
         return table
 
+    def drop_items(self) -> None:
+        """Let go of the items of a closed dict. The sizes stay, for reads that are under way."""
+        for account in self.accounts.values():
+            account.evictable = WriteOrder()
+
     def under(self, prefix: str) -> list[Account]:
         """Return the accounts whose prefixes begin with this one, sorted."""
         return [self.accounts[each] for each in sorted(filter(methodcaller("startswith", prefix), self.accounts))]
