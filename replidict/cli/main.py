@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import gc
+import os
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from functools import cache
@@ -79,7 +81,7 @@ def _warn_of_repeats(command: click.Command) -> None:
 
 
 def _suggest_node_option(command: click.Command) -> None:
-    """Make a command's error for an extra argument mention `--node`, if the command was run without that option."""
+    """Make a command's error for an extra argument mention `--node`, if an argument looks like a node."""
     parse = command.parse_args
 
     def parse_args(ctx: click.Context, args: list[str]) -> list[str]:
@@ -90,8 +92,9 @@ def _suggest_node_option(command: click.Command) -> None:
             # For extra arguments, click raises a plain `UsageError`, and none of its subclasses.
             if type(error) is not click.UsageError or source in (None, ParameterSource.COMMANDLINE):
                 raise
-            _, extra_arguments, _ = command.make_parser(ctx).parse_args(args)
-            if not extra_arguments:
+            _, extra_arguments, _ = command.make_parser(ctx).parse_args(args.copy())
+            may_name_node = any(re.search(r":\d+$", each) or os.path.isdir(each) for each in args)
+            if not (extra_arguments and may_name_node):
                 raise
             hint = f"To choose a node, write --node before its address or path: {ctx.command_path} --node HOST:PORT"
             raise click.UsageError(f"{error.message}. {hint}", ctx) from None

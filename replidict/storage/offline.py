@@ -98,7 +98,8 @@ class Inspected:
     """The ids of the founders on which the node's history has counted, by name."""
 
     witnesses: Sequence[str]
-    """The names of the members that know another node at this founder's address (see `raft.roster`)."""
+    """The members that knew an earlier node at this founder's address, and so have another history (see
+    `raft.roster`)."""
 
     superseded: str | None
     """Why the node must not be opened again, or None."""

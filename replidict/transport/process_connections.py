@@ -79,7 +79,8 @@ class OutgoingConnection(ProcessConnection):
         super().__init__(traffic, connection)
         self._on_message = on_message
         self._security = security
-        self._has_old_certificates = security.renewed() is not None  # new files are loaded for the second attempt
+        # `read_if_replaced` loads new files only when it sees them again, so the first attempt has the old ones.
+        self._has_old_certificates = security.renewed() is not None
         self.max_bytes = FRAME_MAX
         """The size of the largest message that the node takes, once the connection is open."""
 
@@ -110,7 +111,7 @@ class OutgoingConnection(ProcessConnection):
         session = self._connection.session
         if error is not None:
             failure = _handshake_error(error)
-            if self._has_old_certificates and type(failure) is SecurityError:
+            if self._has_old_certificates and type(failure) is SecurityError:  # and not a wrong token or secret
                 raise ReplidictError(str(failure))  # a `SecurityError` would make a forked child give up
             raise failure
         if session.state is not SessionState.OPEN or session.peer is None:
