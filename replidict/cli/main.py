@@ -93,7 +93,7 @@ def _suggest_node_option(command: click.Command) -> None:
             if type(error) is not click.UsageError or source in (None, ParameterSource.COMMANDLINE):
                 raise
             _, extra_arguments, _ = command.make_parser(ctx).parse_args(args.copy())
-            may_name_node = any(re.search(r":\d+$", each) or os.path.isdir(each) for each in args)
+            may_name_node = any(re.search(r":\d{4,5}$", each) or os.path.isdir(each) for each in args)
             if not (extra_arguments and may_name_node):
                 raise
             hint = f"To choose a node, write --node before its address or path: {ctx.command_path} --node HOST:PORT"

@@ -110,7 +110,7 @@ SERVE = "serve --addr localhost:{port} --http :{port} --bootstrap"
         ("status localhost:{port}", "status --node HOST:PORT"),
         ("token list localhost:{port}", "token list --node HOST:PORT"),
         ("get localhost:{port} k", "get --node HOST:PORT"),
-        ("set k two words", "extra argument (words)\n"),
+        ("set user:1 two words", "extra argument (words)\n"),
         ("--node localhost:{port} status", "write it after the command"),
         ("set k -5", "set KEY -- -5"),
         ("set k --litera", "Did you mean"),
