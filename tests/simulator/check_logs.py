@@ -47,7 +47,9 @@ class LogChecks:
             if isinstance(write, int):
                 if write > start.index and write in shadow.log:
                     term = shadow.log[write][0]
-                    if self.commits.get(write) == term:
+                    # A node that has not stored the term of the commit was not counted for it. It may still obey a
+                    # delayed message from an earlier leader, which lacked the entry (figure 8).
+                    if self.commits.get(write) == term and shadow.vote.term >= self._committed_in[write]:
                         raise Violation("log", f"{address} deletes entry {write}, which is committed")
                     self._replaced[machine.disk.node_id, write, term] = vote.term
             elif isinstance(write, Row):
