@@ -36,6 +36,8 @@ def test_errors_and_members_name_the_link_that_is_down(tmp_path, monkeypatch):
             far_address = far_end.status().address
             expected = {follower_address: (far_address,), far_address: (follower_address,)}
             wait_until(lambda e=expected: all(links_down(node) == e for node in nodes), "all members list the link")
+        # The second cut has restored the first link, which counts as up even before a report has arrived through it.
+        wait_until(lambda: follower.status().unreachable_leader, "the other follower has reported its leader")
         assert [node.status().unreachable_leader for node in (follower, other_follower, leader)] == [
             far_address,
             None,
