@@ -175,7 +175,7 @@ class LogChecks:
         engine = machine.node.engine
         self.commits[index] = term
         self._committed_in[index] = engine.state.term
-        holders = self._members.holders(engine.state.members, index, term)
+        holders = self._members.holders(engine.state.members, index, term, engine.state.term)
         if not engine.state.members.is_majority(holders):
             raise Violation(
                 "commit",

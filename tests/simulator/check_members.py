@@ -59,12 +59,17 @@ class MemberChecks:
         latest = self.latest
         return any(self.identity(latest, name) == machine.disk.node_id for name in latest.all)
 
-    def holders(self, members: MemberSet, index: int, term: int) -> list[str]:
-        """Return the voters that have an entry on their disk, or had it when the disk was lost."""
+    def holders(self, members: MemberSet, index: int, term: int, leader_term: int) -> list[str]:
+        """Return the voters that have an entry on their disk, or had it when the disk was lost.
+
+        A voter counts only once it has stored `leader_term`. Until then, an earlier leader can replace the entry.
+        """
         return [
             address
             for address in sorted(members.voters)
-            if (shadow := self._shadows.get(self.identity(members, address))) is not None and shadow.holds(index, term)
+            if (shadow := self._shadows.get(self.identity(members, address))) is not None
+            and shadow.holds(index, term)
+            and shadow.vote.term >= leader_term
         ]
 
     def shadow(self, members: MemberSet, address: str) -> Shadow | None:
