@@ -147,9 +147,10 @@ class SetOnce(threading.Event):
 OWN_THREADS = "replidict "
 """Prefix of the names of this package's threads."""
 
-STACK_BYTES = 8 * 1024 * 1024
-"""The stack size of this package's threads, in bytes. It overrides the program's `threading.stack_size`, because
-SQLite, OpenSSL and tracebacks need more than the minimum. Unused parts of a stack take no memory."""
+STACK_BYTES = (8 * 1024 + 64) * 1024
+"""The stack size of this package's threads, in bytes. It overrides a smaller `threading.stack_size`, because SQLite,
+OpenSSL and tracebacks need more than the minimum. Unused parts of a stack take no memory. No program is likely to
+choose this very size, so it can be told from the program's own."""
 
 _FIRST_STEPS = 0.1
 """How long to wait for a new thread to start running after `Thread.start` was interrupted, in seconds."""
@@ -238,6 +239,40 @@ def _has_begun_anyway(thread: threading.Thread) -> bool:
     return thread.ident is not None
 
 
+# `threading.stack_size` applies to the whole process, and starts may overlap. So they share one stack of the sizes that
+# they have replaced. The program's size is at its bottom, and is restored by whichever start ends last.
+_replaced_sizes: list[int] = []
+
+
+def _override_stack_size() -> None:
+    """Give new threads at least `STACK_BYTES`, until `_restore_stack_size` is called."""
+    # This is `_replaced_sizes.append(threading.stack_size(STACK_BYTES))` as one call into C.
+    _replaced_sizes.extend(map(threading.stack_size, [STACK_BYTES]))
+    if max(_replaced_sizes, default=0) > STACK_BYTES:
+        _restore_stack_size()  # the program may start a thread meanwhile, which would overflow a smaller stack
+
+
+def _restore_stack_size() -> None:
+    """Undo one call of `_override_stack_size`, unless the program has chosen another size meanwhile."""
+    popped = map(call, [_replaced_sizes.pop])
+    try:
+        [size] = map(threading.stack_size, popped)  # pops a size and sets it, in one call into C
+    except IndexError:  # the size has already been restored, or was never changed
+        reraise_signal()
+        return
+    if size != STACK_BYTES:
+        threading.stack_size(size)
+
+
+def _restore_stack_size_in_child() -> None:
+    """Undo the starts that other threads were making during a fork."""
+    while _replaced_sizes:
+        _restore_stack_size()
+
+
+in_forked_child(_restore_stack_size_in_child)
+
+
 class OwnThread:
     """One thread of this package."""
 
@@ -256,16 +291,15 @@ class OwnThread:
         try:
             # This is `claimed.append(self._to_start.pop())` as one call into C, which no signal can interrupt.
             claimed.extend(map(call, [self._to_start.pop]))
-            old_stack_size = threading.stack_size()
             try:
-                threading.stack_size(STACK_BYTES)
+                _override_stack_size()
                 if in_node_thread():
                     _thread.start_new_thread(self._run, ())  # `Thread.start` takes locks, which could deadlock
                     vars(self._thread).pop("_target", None)  # breaks a reference cycle, as `Thread.run` would
                 else:
                     claimed[0].start()
             finally:
-                threading.stack_size(old_stack_size)
+                _restore_stack_size()
         except IndexError:
             return  # it has already been started
         except BaseException as error:  # including one raised by a signal handler

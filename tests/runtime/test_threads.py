@@ -1,0 +1,93 @@
+"""The package's threads have a stack size of their own, and the program keeps its choice for its threads."""
+
+from __future__ import annotations
+
+import os
+import threading
+from itertools import permutations
+
+import pytest
+
+from replidict.runtime.threads import STACK_BYTES, OwnThread
+
+PROGRAMS_SIZE = 1024 * 1024
+
+
+def stack_size():
+    size = threading.stack_size()  # this also resets it
+    threading.stack_size(size)
+    return size
+
+
+@pytest.fixture(autouse=True)
+def programs_size():
+    before = threading.stack_size(PROGRAMS_SIZE)
+    yield
+    threading.stack_size(before)
+
+
+class HeldStart:
+    """A start of one of our threads that stands still just before it creates the thread."""
+
+    def __init__(self):
+        self._is_held = threading.Event()
+        self._may_go_on = threading.Event()
+        self._own = OwnThread(lambda: None, "held")
+        self._create = self._own._thread.start
+        self._own._thread.start = self._create_later
+        self._starter = threading.Thread(target=self._own.start)
+        self._starter.start()
+        self._is_held.wait()
+
+    def _create_later(self):
+        self._is_held.set()
+        self._may_go_on.wait()
+        self.size = stack_size()
+        self._create()
+
+    def finish(self):
+        self._may_go_on.set()
+        self._starter.join()
+        self._own.join()
+
+
+@pytest.mark.parametrize("order", [*permutations(range(3))], ids=str)
+def test_overlapping_starts(order):
+    """In whichever order overlapping starts end, each thread gets our size, and the program gets its own back."""
+    starts = [HeldStart() for _ in order]
+    for number in order:
+        starts[number].finish()
+    assert [start.size for start in starts] == [STACK_BYTES] * 3
+    assert stack_size() == PROGRAMS_SIZE
+
+
+def test_a_larger_size_stays_in_force_during_a_start():
+    """A thread that the program starts at that moment gets the stack that it needs."""
+    threading.stack_size(2 * STACK_BYTES)
+    start = HeldStart()
+    meanwhile = stack_size()
+    start.finish()
+    assert meanwhile == stack_size() == 2 * STACK_BYTES
+
+
+@pytest.mark.parametrize("later_starts", [0, 1])
+def test_a_size_that_the_program_chooses_during_a_start_stays(later_starts):
+    """A node starts threads in the background, so the program may choose a size at that very moment."""
+    starts = [HeldStart()]
+    threading.stack_size(8 * 1024 * 1024)
+    starts += [HeldStart() for _ in range(later_starts)]
+    for start in starts:
+        start.finish()
+    assert stack_size() == 8 * 1024 * 1024
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+def test_a_child_that_is_forked_during_a_start_has_the_size_of_the_program():
+    """The start never ends in the child, because its thread doesn't exist there."""
+    start = HeldStart()
+    child = os.fork()
+    if not child:
+        os._exit(stack_size() != PROGRAMS_SIZE)
+    start.finish()
+    assert os.waitpid(child, 0) == (child, 0)
