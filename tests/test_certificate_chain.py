@@ -60,8 +60,9 @@ def issue(description):
     owner, signer, days = description.split("/")
     now = datetime.now(UTC)
     public_key = key_of(owner).public_key()
-    validity = now - timedelta(99), now + timedelta(int(days))
-    builder = x509.CertificateBuilder(name_of(signer), name_of(owner), public_key, 1, *validity)
+    builder = x509.CertificateBuilder().issuer_name(name_of(signer)).subject_name(name_of(owner))
+    builder = builder.public_key(public_key).serial_number(1)
+    builder = builder.not_valid_before(now - timedelta(99)).not_valid_after(now + timedelta(int(days)))
     builder = builder.add_extension(x509.BasicConstraints(owner != "node", None), critical=True)
     for extension in (
         x509.SubjectAlternativeName([x509.DNSName("localhost")]),

@@ -35,8 +35,14 @@ def make_certificate() -> Certificate:
     try:
         der, pem = _issue(password)
         _load(context, pem, password)
-    except ImportError as error:
+    except ModuleNotFoundError as error:
         raise SecurityError(f"can't make a certificate to encrypt with: {error}: install `cryptography`") from error
+    except ImportError as error:
+        raise SecurityError(
+            f"can't make a certificate to encrypt with, because `cryptography` is installed but can't be loaded: "
+            f"{error}. If this is a subinterpreter, use the main one: under mod_wsgi, set `WSGIApplicationGroup "
+            "%{GLOBAL}`"
+        ) from error
     except OSError as error:
         raise SecurityError(
             f"can't load a certificate to encrypt with: {error}: set TMPDIR to a folder that this process may write to"
@@ -53,14 +59,16 @@ def _issue(password: bytes) -> tuple[bytes, bytes]:
 
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "replidict")])
-    certificate = x509.CertificateBuilder(
-        issuer_name=name,
-        subject_name=name,
-        public_key=key.public_key(),
-        serial_number=x509.random_serial_number(),
-        not_valid_before=datetime.datetime(2000, 1, 1),
-        not_valid_after=datetime.datetime(9999, 12, 31),
-    ).sign(key, hashes.SHA256())
+    certificate = (
+        x509.CertificateBuilder()
+        .issuer_name(name)
+        .subject_name(name)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(datetime.datetime(2000, 1, 1))
+        .not_valid_after(datetime.datetime(9999, 12, 31))
+        .sign(key, hashes.SHA256())
+    )
     key_pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password))
     return certificate.public_bytes(Encoding.DER), certificate.public_bytes(Encoding.PEM) + key_pem
 

@@ -12,6 +12,7 @@ import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from unittest.mock import Mock
 
 import pytest
 
@@ -247,6 +248,17 @@ def test_the_certificate_leaves_no_file(tmp_path, monkeypatch):
     assert make_certificate().der != make_certificate().der
     assert len(stored) == 2 and all("BEGIN ENCRYPTED PRIVATE KEY" in text for text in stored)
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("error", [ModuleNotFoundError("No module named"), ImportError("no subinterpreters")])
+def test_only_a_missing_package_is_to_be_installed(monkeypatch, error):
+    """In a second subinterpreter, `cryptography` is installed but can't be loaded, so installing it would not help."""
+    monkeypatch.setattr("replidict.transport.certificate._issue", Mock(side_effect=error))
+    with pytest.raises(SecurityError, match=str(error)) as raised:
+        make_certificate()
+    is_missing = isinstance(error, ModuleNotFoundError)
+    assert ("install `cryptography`" in str(raised.value)) == is_missing
+    assert ("WSGIApplicationGroup %{GLOBAL}" in str(raised.value)) != is_missing
 
 
 # -- changing the secret ----------------------------------------------------------------------------------------------
