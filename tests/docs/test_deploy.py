@@ -182,7 +182,11 @@ def test_the_image_gets_what_it_needs_and_no_secret():
     wheel = settings["tool"]["hatch"]["build"]["targets"]["wheel"]
     needed = ["pyproject.toml", *project["license-files"], *wheel["force-include"]]
     needed += [f"{package}/__init__.py" for package in wheel["packages"]]
-    needed += re.findall(r"^COPY (\w\S*)", (DEPLOY / "Containerfile").read_text(), re.MULTILINE)
+    recipe = (DEPLOY / "Containerfile").read_text()
+    needed += re.findall(r"^COPY (\w\S*)", recipe, re.MULTILINE)
+    [pins] = re.findall(r"pip wheel .*--build-constraint /source/(\S+)", recipe)
+    assert "\nsetuptools==" in (ROOT / pins).read_text()
+    needed.append(pins)
     assert in_context(needed) == needed
     assert in_context(["deploy/secrets/ca.key", "secrets/token", "replidict/__pycache__/a.pyc"]) == []
 
