@@ -2,6 +2,8 @@
 
 This module is outside the package because pytest loads it in every run, and importing any part of `replidict` loads
 most of the package.
+
+PYTEST_DONT_REWRITE: without this marker, pytest warns if the module was imported before pytest started.
 """
 
 from __future__ import annotations
@@ -15,6 +17,17 @@ import pytest
 if TYPE_CHECKING:
     from replidict.api.replicated_dict import ReplicatedDict
     from replidict.testing.cluster import Cluster
+
+
+def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
+    """Keep pytest from rewriting the assertions of the whole package, which triples the time of its first import.
+
+    pytest does that for every distribution that has a plugin, and has no public way to opt out. This hook runs
+    before a `conftest.py` can import the package.
+    """
+    marked_for_rewrite: object = getattr(getattr(pluginmanager, "rewrite_hook", None), "_must_rewrite", None)
+    if isinstance(marked_for_rewrite, set):
+        marked_for_rewrite.discard("replidict")
 
 
 @pytest.fixture

@@ -1,4 +1,7 @@
-"""A dict that survives the loss of the machine it runs on."""
+"""A dict that survives the loss of the machine it runs on.
+
+PYTEST_DONT_REWRITE: without this marker, pytest warns if the module was imported before pytest started.
+"""
 
 # This loads the engine and the storage, although only opening a dict needs them. Deferring them would break a program
 # that drops its privileges before opening, and could mix two releases in a server that is upgraded before it forks.

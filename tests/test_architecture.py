@@ -327,6 +327,7 @@ def test_no_pickle() -> None:
     for module in modules():
         found = {each for each in imports(module) if each in banned or each.split(".")[0] in banned}
         found -= {"pickle"} if module == "contrib.apscheduler" else set()  # only with `pickle=True`
+        found -= {"pickle"} if module == "runtime.pysyncobj_import" else set()  # only to keep it from being patched
         called = {node.id for node in nodes(module, ast.Name)}
         wrong += [f"{module}: {each}" for each in found | called & {"eval", "exec", "__import__"}]
     assert not wrong
@@ -346,10 +347,10 @@ def test_pysyncobj_is_used_through_its_public_names() -> None:
     assert [module for module in modules() if re.search(r"\b_?SyncObj", path_of(module).read_text())] == []
 
 
-def test_two_modules_import_pysyncobj() -> None:
-    """Only two modules import from PySyncObj, so a reader sees at once what it is used for."""
-    importers = {module for module in modules() if "from pysyncobj" in path_of(module).read_text()}
-    assert importers == {"messages.transport", "runtime.poller"}
+def test_one_module_imports_pysyncobj() -> None:
+    """Only the module that keeps PySyncObj from patching the standard library imports it."""
+    importers = {module for module in modules() for name in imports(module) if name.split(".")[0] == "pysyncobj"}
+    assert importers == {"runtime.pysyncobj_import"}
 
 
 def test_the_state_machine_knows_no_outside() -> None:

@@ -26,6 +26,7 @@ SUITE = [
     "tests/runtime/test_operating_system.py",
     "tests/runtime/test_windows.py",
     "tests/runtime/test_poller.py",
+    "tests/test_host_program.py::test_the_import",
     "tests/node/sharing/test_loopback.py",
     "tests/api/test_dict.py",
     "tests/storage/test_store.py",

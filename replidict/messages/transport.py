@@ -3,7 +3,6 @@
 `transport/` implements it with sockets, and the simulator without.
 """
 
-from pysyncobj.node import Node
-from pysyncobj.transport import Transport
+from replidict.runtime.pysyncobj_import import Node, Transport
 
 __all__ = ["Node", "Transport"]

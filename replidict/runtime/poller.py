@@ -8,10 +8,10 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
-from pysyncobj.poller import POLL_EVENT_TYPE, Poller, createPoller
 from typing_extensions import override
 
 from replidict.runtime.fork_hooks import process_id
+from replidict.runtime.pysyncobj_import import POLL_EVENT_TYPE, Poller, createPoller
 
 __all__ = ["POLL_EVENT_TYPE", "Poller", "make_poller"]
 

@@ -353,7 +353,8 @@ def crowded_out(connections: Iterable[SocketConnection]) -> SocketConnection | N
     [(busiest_host, _)] = Counter(_host(each.remote) for each in waiting).most_common(1)
     of_host = [each for each in waiting if _host(each.remote) == busiest_host]
     least_progress = min(map(_progress, of_host))
-    return random.choice([each for each in of_host if _progress(each) == least_progress])
+    slowest = [each for each in of_host if _progress(each) == least_progress]
+    return random.SystemRandom().choice(slowest)  # `random.choice` would change the program's random numbers
 
 
 def _progress(connection: SocketConnection) -> tuple[int, bool]:
