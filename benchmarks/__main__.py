@@ -10,6 +10,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from time import perf_counter
 
+if not __package__:
+    # `python benchmarks/` puts only this folder on the path. Put the repository first, so that this process imports
+    # the same code as its children, which run there.
+    sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.settings import PEERS, Settings, check_directory, present_peers
 from benchmarks.harness.workload import add_flags, workload_of

@@ -60,6 +60,13 @@ sys.modules.update(dict.fromkeys(["grpc", "diskcache", "django", "redis", "matpl
 """
 """A `sitecustomize` that hides /proc, `fdatasync` and optional packages from every Python process."""
 
+NOT_EDITABLE = """
+import os, sys
+
+sys.path[:] = [each for each in sys.path if os.path.realpath(each) != {root!r}]
+"""
+"""A `sitecustomize` that undoes an editable install, which puts the repository on the path of every Python process."""
+
 
 def test_without_names_it_prints_the_latency_of_writes(tmp_path: Path) -> None:
     """`python -m benchmarks` without arguments prints a table of latencies that fits 80 columns, and needs neither
@@ -89,6 +96,17 @@ def test_without_names_it_prints_the_latency_of_writes(tmp_path: Path) -> None:
     assert "left out" not in done.stdout
     assert "round 1 of 1" in done.stderr
     assert list(files.iterdir()) == []
+
+
+def test_the_folder_runs_from_anywhere_without_an_editable_install(tmp_path: Path) -> None:
+    """`python benchmarks/` measures as `python -m benchmarks` does, although neither it nor its child processes have
+    the repository on their path."""
+    (tmp_path / "sitecustomize.py").write_text(NOT_EDITABLE.format(root=str(ROOT.resolve())))
+    command = [sys.executable, os.path.relpath(ROOT / "benchmarks", tmp_path), "--quick", "--nodes=1", "--keys=10"]
+    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.search(r"Single node +[\d.,]+ ms", done.stdout)
 
 
 @pytest.mark.further_cases_exhaustive
