@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime as dt
 import enum
+import numbers
 import re
 import uuid
 from collections import namedtuple
@@ -31,6 +32,35 @@ class Color(enum.StrEnum):
 
 class Level(enum.IntEnum):
     LOW = 1
+
+
+class Scalar:
+    """Stands in for a scalar of NumPy, which is no instance of a built-in type, but equals what `item` returns."""
+
+    __module__ = "numpy"
+
+    def __init__(self, value: object, hashed_as: object = None) -> None:
+        self._value = value
+        self._hashed_as = value if hashed_as is None else hashed_as
+
+    def item(self) -> object:
+        return self._value
+
+    def __eq__(self, other: object) -> bool:
+        return self._value == other
+
+    def __hash__(self) -> int:
+        return hash(self._hashed_as)
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self._value!r})"
+
+
+@numbers.Integral.register
+class Duration(Scalar):
+    """Stands in for `numpy.timedelta64`, which claims to be an integer."""
+
+    __module__ = "numpy"
 
 
 HEX = "0123456789abcdef0123456789abcdef"
@@ -60,6 +90,18 @@ EQUAL = [
     ((1, (b"y",)), (1, (Bytes(b"y"),))),
     (frozenset(["z"]), frozenset([Text("z")])),
 ]
+CONVERTED = [
+    (False, Scalar(False)),
+    (("north", True), ("north", Scalar(True))),
+    (dt.datetime(2020, 1, 1), Scalar(dt.datetime(2020, 1, 1))),
+    (dt.timedelta(hours=1), Duration(dt.timedelta(hours=1))),
+    (float("-inf"), complex("-inf")),
+    (Decimal("0.1"), Fraction(1, 10)),
+    (Decimal(f"{2**60}.5"), 2**60 + Fraction(1, 2)),
+    (5, Fraction(5)),
+    (b"a", memoryview(b"a")),
+]
+"""More equal keys, which each need a conversion of their own."""
 NONE = [object(), (object(),), Fraction(1, 3), 1j, float("nan"), Text("b")]
 UNHASHABLE: list[Any] = [[1], ([1],), {}]
 
@@ -97,7 +139,9 @@ def outcome(stored: Any, d: Any, call: Callable[[], object]) -> object:
 
 
 @pytest.mark.further_cases_exhaustive
-@pytest.mark.parametrize(("stored", "asked"), [*EQUAL, *(("a", key) for key in [*NONE, *UNHASHABLE])], ids=named)
+@pytest.mark.parametrize(
+    ("stored", "asked"), [*EQUAL, *CONVERTED, *(("a", key) for key in [*NONE, *UNHASHABLE])], ids=named
+)
 def test_as_dict_does(d: ReplicatedDict[Any, Any], stored: Any, asked: Any) -> None:
     """Lookups find and refuse the same keys as those of `dict`, also in a transaction."""
     plain: dict[Any, Any] = {}
@@ -112,7 +156,7 @@ def test_as_dict_does(d: ReplicatedDict[Any, Any], stored: Any, asked: Any) -> N
         assert outcome(stored, d, partial(in_transaction, number)) == as_dict
 
 
-@pytest.mark.parametrize(("stored", "asked"), EQUAL, ids=named)
+@pytest.mark.parametrize(("stored", "asked"), [*EQUAL, *CONVERTED], ids=named)
 @pytest.mark.slow
 def test_what_dict_has_not(d: ReplicatedDict[Any, Any], stored: Any, asked: Any) -> None:
     """The methods that `dict` lacks, such as `replace`, `expire` and `watch`, also find a key by an equal one of
@@ -121,6 +165,8 @@ def test_what_dict_has_not(d: ReplicatedDict[Any, Any], stored: Any, asked: Any)
     revision = d.set(stored, 1)
     with d.watch(asked) as watch:
         assert d.ttl(asked) is None
+        assert d.get_many([asked]) == {asked: 1}
+        assert d.snapshot()[asked] == 1
         assert d.versioned(asked) == (1, revision)
         assert d.replace(asked, 2, revision=revision)
         assert d.compare_and_set(asked, 2, 3)
@@ -130,6 +176,16 @@ def test_what_dict_has_not(d: ReplicatedDict[Any, Any], stored: Any, asked: Any)
         assert [watch.next(10) is not None for _ in range(3)] == [True] * 3
     d[stored] = 1
     assert d.delete(asked)
+
+
+def test_a_scalar_of_numpy_finds_only_what_it_finds_in_a_dict(d: ReplicatedDict[Any, Any]) -> None:
+    """A `datetime64` in days equals a date, but has the hash of a datetime. So a `dict` finds neither of them."""
+    day = dt.date(2020, 1, 1)
+    midnight = dt.datetime(2020, 1, 1)
+    plain = {day: 1, midnight: 2, True: 3}
+    d.update(plain)
+    asked = [Scalar(day, hashed_as=midnight), Scalar(midnight), Scalar(True)]
+    assert [*map(d.get, asked)] == [*map(plain.get, asked)] == [None, 2, 3]
 
 
 @pytest.mark.parametrize("key", NONE[:5], ids=named)
