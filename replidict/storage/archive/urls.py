@@ -272,7 +272,8 @@ class _FileSystem:
             return True
         return self._credentials != _aws_settings()
 
-    def _disconnect(self) -> None:
+    def disconnect(self) -> None:
+        """Drop the driver, so that the next request creates a new one."""
         opened = self._opened
         self._opened = None
         if opened is not None and self.protocol in SFTP:
@@ -281,7 +282,7 @@ class _FileSystem:
     def _connected(self) -> tuple[Any, str]:
         """Like `_connect`, but reuse the last driver, unless its SFTP server has ended the connection."""
         if self._opened is not None and self.protocol in SFTP and not self._opened[0].is_connected():
-            self._disconnect()
+            self.disconnect()
         self._opened = self._opened or self._connect()
         return self._opened
 
@@ -303,7 +304,7 @@ class _FileSystem:
             text = describe_error(error)
         # Raise outside the handler, so that the new error doesn't refer to the driver's, which may quote credentials.
         if error_type is OSError and self._is_worth_replacing():
-            self._disconnect()
+            self.disconnect()
         for secret in reversed(self._secret_texts):
             text = text.replace(secret, "***")
         raise error_type(text) from None
@@ -402,20 +403,29 @@ class RemoteFolder(ArchivePlace):
 
     @override
     def write(self, name: str, content: bytes | Path) -> None:
-        with self._system.opened() as (files, root):
-            target = f"{root}{self._folder}/{name}"
-            upload_path = target
-            if self._system.protocol not in OBJECT_STORES:  # readers must not see an incomplete file
-                files.makedirs(target.rpartition("/")[0], exist_ok=True)
-                upload_path = f"{target}.{secrets.token_hex(4)}{UNFINISHED}"
-            if isinstance(content, bytes):
-                files.pipe_file(upload_path, content)
-            elif OBJECT_STORES.get(self._system.protocol) in ("s3fs", "gcsfs"):
-                files.put_file(str(content), upload_path, chunksize=CHUNK_BYTES)
-            else:
-                files.put_file(str(content), upload_path)
-            if upload_path != target:
-                files.mv(upload_path, target)
+        upload_name = name
+        try:
+            with self._system.opened() as (files, root):
+                target = f"{root}{self._folder}/{name}"
+                if self._system.protocol not in OBJECT_STORES:  # readers must not see an incomplete file
+                    files.makedirs(target.rpartition("/")[0], exist_ok=True)
+                    upload_name = f"{name}.{secrets.token_hex(4)}{UNFINISHED}"
+                upload_path = f"{root}{self._folder}/{upload_name}"
+                if isinstance(content, bytes):
+                    files.pipe_file(upload_path, content)
+                elif OBJECT_STORES.get(self._system.protocol) in ("s3fs", "gcsfs"):
+                    files.put_file(str(content), upload_path, chunksize=CHUNK_BYTES)
+                else:
+                    files.put_file(str(content), upload_path)
+                if upload_name != name:
+                    files.mv(upload_path, target)
+        except OSError:
+            if upload_name != name:
+                # This connects again. If the storage can't be reached, the uploader prunes the file later.
+                with suppress(OSError):
+                    self.remove(upload_name)
+                self._system.disconnect()  # the retry needs a new driver (rule 5)
+            raise
 
     @override
     def remove(self, name: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import traceback
 import uuid
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import fsspec
@@ -75,7 +76,17 @@ def test_every_kind_of_place_keeps_files(tmp_path, sftp, form):
         reader.read("part/a")
 
 
-def test_half_a_file_is_not_taken_for_a_segment():
+def test_a_failed_upload_leaves_no_file():
+    """Otherwise each retry would take more of the storage."""
+    place = place_at(f"broken://{uuid.uuid4().hex}")
+    with pytest.raises(OSError, match="cut off"):
+        place.write(SEGMENT, b"entries")
+    assert place.names() == []
+
+
+def test_half_a_file_is_not_taken_for_a_segment(monkeypatch):
+    """It stays if it can't be removed either. The error is still that of the upload."""
+    monkeypatch.setattr(Broken, "rm_file", Mock(side_effect=PermissionError))
     place = place_at(f"broken://{uuid.uuid4().hex}")
     with pytest.raises(OSError, match="cut off"):
         place.write(SEGMENT, b"entries")
