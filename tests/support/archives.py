@@ -142,8 +142,23 @@ class _Files(paramiko.SFTPServerInterface):
     mkdir = _answering(lambda path, attributes: path.mkdir(attributes.st_mode))
 
 
+def _rename_unless_taken(old, new):
+    if new.exists():
+        raise FileExistsError(errno.EEXIST, "File exists")
+    old.rename(new)
+
+
+class StandardFiles(_Files):
+    """A server without OpenSSH's `posix-rename`. As the standard demands, its `rename` never replaces a file."""
+
+    posix_rename = paramiko.SFTPServerInterface.posix_rename
+    rename = _answering(_rename_unless_taken)
+
+
 @contextmanager
-def sftp_server(root: Path, port: int = 0, keys=(), ipv6=False) -> Iterator[tuple[str, list[paramiko.Transport]]]:
+def sftp_server(
+    root: Path, port: int = 0, keys=(), ipv6=False, files=_Files
+) -> Iterator[tuple[str, list[paramiko.Transport]]]:
     """Serve a folder, by default with a new host key. Yields the URL of its subfolder `dict`, and all connections."""
     sessions = []
     keys = keys or [paramiko.ECDSAKey.generate()]
@@ -154,7 +169,7 @@ def sftp_server(root: Path, port: int = 0, keys=(), ipv6=False) -> Iterator[tupl
                 sessions.append(session := paramiko.Transport(listener.accept()[0]))
                 for key in keys:
                     session.add_server_key(key)
-                session.set_subsystem_handler("sftp", paramiko.SFTPServer, _Files, root)
+                session.set_subsystem_handler("sftp", paramiko.SFTPServer, files, root)
                 session.start_server(threading.Event(), _Login())
 
     is_stopping = threading.Event()

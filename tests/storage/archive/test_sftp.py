@@ -1,0 +1,128 @@
+"""SFTP works with servers other than OpenSSH, and is safe with other releases of fsspec."""
+
+import paramiko
+import pytest
+from fsspec import AbstractFileSystem
+from fsspec.implementations.sftp import SFTPFileSystem
+
+from replidict.storage.archive.urls import place_at
+from tests.support.archives import StandardFiles, files_in, sftp_server
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("USERPROFILE", str(tmp_path))
+
+
+def contents(folder):
+    return {name: (folder / name).read_bytes() for name in files_in(folder)}
+
+
+def test_a_server_without_posix_rename_gets_its_files(tmp_path):
+    """A damaged file can be replaced there, too, although the server refuses to rename onto it."""
+    with sftp_server(tmp_path, files=StandardFiles) as (url, _):
+        place = place_at(url)
+        place.write("a", b"damaged")
+        assert contents(tmp_path / "dict") == {"a": b"damaged"}
+        place.write("a", b"correct")
+        assert contents(tmp_path / "dict") == {"a": b"correct"}
+
+
+def test_a_file_that_is_uploaded_again_is_never_missing(tmp_path):
+    """Two members may upload the same file, while somebody restores from it."""
+    renamed = []
+
+    class Recording(StandardFiles):
+        def rename(self, old, new):
+            renamed.append(old)
+            return super().rename(old, new)
+
+    with sftp_server(tmp_path, files=Recording) as (url, _):
+        place = place_at(url)
+        place.write("a", b"same")
+        place.write("a", b"same")
+    assert "/dict/a" not in renamed
+    assert contents(tmp_path / "dict") == {"a": b"same"}
+
+
+@pytest.mark.parametrize("refused", [b"old", b"new"])
+def test_a_file_that_cannot_be_replaced_is_kept(tmp_path, refused):
+    """Whichever of the two files the server refuses to rename, the old one stays, and nothing else does."""
+
+    class Refusing(StandardFiles):
+        def rename(self, old, new):
+            is_refused = (tmp_path / old.lstrip("/")).read_bytes() == refused
+            return paramiko.SFTP_PERMISSION_DENIED if is_refused else super().rename(old, new)
+
+    (tmp_path / "dict").mkdir()
+    (tmp_path / "dict" / "a").write_bytes(b"old")
+    with sftp_server(tmp_path, files=Refusing) as (url, _), pytest.raises(OSError, match="Permission denied"):
+        place_at(url).write("a", b"new")
+    assert contents(tmp_path / "dict") == {"a": b"old"}
+
+
+def test_an_upload_that_loses_its_connection_leaves_no_file(tmp_path):
+    """The unfinished file is removed over a new connection."""
+
+    class HangingUp(StandardFiles):
+        def posix_rename(self, old, new):
+            sessions[-1].close()
+
+    with sftp_server(tmp_path, files=HangingUp) as (url, sessions), pytest.raises(OSError):
+        place_at(url).write("a", b"1")
+    assert contents(tmp_path / "dict") == {}
+
+
+def test_an_upload_tries_a_wrong_password_only_once(tmp_path):
+    """There is no file to remove then, and servers lock out a user after a few failed logins."""
+    with sftp_server(tmp_path) as (url, sessions):
+        with pytest.raises(OSError, match="Authentication"):
+            place_at(url.replace("word", "")).write("a", b"1")
+        assert len(sessions) == 1
+
+
+def test_the_host_key_policy_works_with_the_oldest_fsspec(tmp_path, monkeypatch):
+    """fsspec 2025.3 doesn't know that option, and would pass it on to paramiko."""
+
+    def old_init(self, host, **ssh_kwargs):
+        AbstractFileSystem.__init__(self, **ssh_kwargs)
+        self.host = host
+        self.ssh_kwargs = ssh_kwargs
+        self._connect()
+
+    monkeypatch.setattr(SFTPFileSystem, "__init__", old_init)
+    with sftp_server(tmp_path) as (url, _):
+        strict = place_at(f"{url}&host_key_policy=reject")
+        with pytest.raises(OSError, match="not found in known_hosts"):
+            strict.folders()
+        assert place_at(url).folders() == strict.folders() == []
+
+
+def test_a_misspelt_host_key_policy_is_refused(tmp_path):
+    """The default would trust an unknown server."""
+    with sftp_server(tmp_path) as (url, sessions):
+        with pytest.raises(OSError, match=r"host_key_policy.*reject"):
+            place_at(f"{url}&host_key_policy=refuse").folders()
+        assert not sessions
+
+
+@pytest.mark.parametrize("keeps_old_name", [False, True])
+def test_fsspec_cannot_connect_without_the_check_of_the_host_key(tmp_path, monkeypatch, keeps_old_name):
+    """If a future fsspec connects in a method with another name, the call fails, and the server gets nothing."""
+
+    def future_init(self, host, use_listings_cache=None, **ssh_kwargs):
+        client = paramiko.SSHClient()
+        client.set_missing_host_key_policy(paramiko.AutoAddPolicy())
+        with client:
+            client.connect(host, **ssh_kwargs)
+
+    monkeypatch.setattr(SFTPFileSystem, "__init__", future_init)
+    if not keeps_old_name:
+        monkeypatch.delattr(SFTPFileSystem, "_connect")
+    with sftp_server(tmp_path) as (url, sessions):
+        with pytest.raises(OSError, match="host_key_is_not_checked" if keeps_old_name else "install an older fsspec"):
+            place_at(url.replace("timeout=1m", "timeout=60")).folders()
+        assert not sessions
