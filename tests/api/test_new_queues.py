@@ -95,6 +95,27 @@ def test_the_first_entries_keep_the_order_of_the_calls(any_dict, is_queue, monke
     assert not copy_of(any_dict).task_lines
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_queue", [False, True])
+def test_after_the_first_entry_was_awaited_no_later_write_overtakes_one(any_dict, is_queue):
+    """In each iteration of a busy event loop, one task adds an entry, and the next one sets a key."""
+
+    async def main():
+        add = any_dict.aio.queue("new/").put if is_queue else any_dict.aio.stream("new/").append
+        await add("first")
+        tasks = []
+        with any_dict.watch() as watch:
+            for number in range(50):
+                tasks.append(asyncio.create_task(add(number)))
+                tasks.append(asyncio.create_task(any_dict.aio.set("last", number)))
+                await asyncio.sleep(0)
+            await asyncio.gather(*tasks)
+            changes = [watch.next(60) for _ in tasks]
+        return [event.key == "last" for change in changes for event in change.events]
+
+    assert asyncio.run(main()) == [False, True] * 50
+
+
 def test_tasks_in_line_go_on_together(d):
     """When the first one is cancelled, the others don't need an iteration of the event loop each. One with a short
     timeout has gone on before."""
