@@ -37,7 +37,9 @@ class UnconfirmedReads:
 
     def note_prefix(self, prefix: str) -> None:
         """Note that the keys with a prefix are being listed or counted. "" includes the keys that are not str."""
-        self._prefixes[prefix if len(self._prefixes) < PREFIXES_MAX else ""] = self._shown.revision
+        if len(self._prefixes) >= PREFIXES_MAX:
+            prefix = ""  # it covers every key, so memory stays bounded and no read is forgotten
+        self._prefixes[prefix] = self._shown.revision
 
     def note_empty(self, prefix: str) -> None:
         """Note that the count of a prefix was 0. That is like looking up each key with the prefix."""

@@ -393,14 +393,21 @@ def test_a_count_that_has_missed_an_expired_key_is_outdated_by_its_return(compar
 
 def test_keys_that_have_come_back_still_count_when_others_expire():
     """A transaction that found one of two keys expired doesn't see the other one."""
+    now_ms = 1
+    later_ms = 9
     node = Node()
-    node.write(*(cmd.Expiring(put(key, 1), 1, None) for key in ("a/1", "a/2")))
-    node.machine.hide_expired(1)
+    node.write(*(cmd.Expiring(put(key, 1), now_ms, None) for key in ("a/1", "a/2")))
+    node.machine.hide_expired(now_ms)
     reads = node.begin()
     assert reads.find("a/1") is None
-    perform(node.machine, *(cmd.Expire(encode_key(key), ttl) for key, ttl in [("a/1", 9), ("a/2", 9), ("b/1", 1)]))
+
+    # Both keys come back, because they get a longer ttl before they are removed. Another key expires instead.
+    ttls = {"a/1": later_ms, "a/2": later_ms, "b/1": now_ms}
+    perform(node.machine, *(cmd.Expire(encode_key(key), ttl) for key, ttl in ttls.items()))
     node.history.follow()
-    node.machine.hide_expired(1)
+    node.machine.hide_expired(now_ms)
+
+    # A read that finds nothing makes the transaction note which keys are hidden now. It must not forget the first two.
     assert reads.find("absent") is None
     with pytest.raises(Changed):
         reads.find("a/2")

@@ -543,6 +543,24 @@ def test_a_huge_number_counts_whatever_its_source(machine, monkeypatch, source, 
     assert not any(map(is_denied, session(*[cmd.Transact([], [add])] * 5)))
 
 
+def with_another_program(hidden, job):
+    """Return a state machine with a token, in which a program without one has stored the `hidden` items. That program
+    also holds a lock and a job, and waits for a second job, so that the token has something of each kind to disturb."""
+    machine = with_token()
+    items = hidden | {"flags/a": 1}  # the token may read this key, but not write it
+    perform(
+        machine,
+        cmd.Update([(encode_key(key), encode(value)) for key, value in items.items()]),
+        cmd.OpenLease(LEASE, 10**9),  # outlasts the test
+        acquire("other/lock", HOLDS, LEASE),
+        cmd.PutJob("other/q/", encode(job), 0, 0),
+        cmd.TakeJob("other/q/", HAS_JOB, LEASE, True),
+        cmd.TakeJob("other/q/", WAITS, LEASE, True),
+    )
+    machine.take_changes()
+    return machine
+
+
 def outside(machine):
     """Return the state that a token for "own/" must not be able to change."""
     keys = {key: item for key, item in machine.items.items() if not (type(key) is str and key.startswith("own/"))}
@@ -558,20 +576,10 @@ def test_random_operations(seed):
     """Whatever a token sends, nothing outside its prefixes changes, and its results don't depend on what it may not
     read."""
     # Two state machines differ only in data that the token may not read.
-    machines = [with_token(), with_token()]
-    for machine, hidden in zip(
-        machines, ([("other/a", 1), (None, 1)], [("other/a", "2"), ("other/b", 3)]), strict=True
-    ):
-        perform(
-            machine,
-            cmd.Update([(encode_key(key), encode(value)) for key, value in [*hidden, ("flags/a", 1)]]),
-            cmd.OpenLease(LEASE, 10**9),
-            acquire("other/lock", HOLDS, LEASE),
-            cmd.PutJob("other/q/", encode(hidden[0][1]), 0, 0),
-            cmd.TakeJob("other/q/", HAS_JOB, LEASE, True),
-            cmd.TakeJob("other/q/", WAITS, LEASE, True),
-        )
-        machine.take_changes()
+    machines = [
+        with_another_program(hidden={"other/a": 1, None: 1}, job=1),
+        with_another_program(hidden={"other/a": "2", "other/b": 3}, job="2"),
+    ]
     before = outside(machines[0])
 
     generator = Generator(seed, [LEASE, HOLDS, HAS_JOB, WAITS])

@@ -434,7 +434,9 @@ def _setting_from_urls(app: Celery) -> dict[str, Any] | None:
     with _blaming_the_setting():
         setting = settings_of(url, {})
     setting.pop("max_bytes", None)
-    name = "beat/results" if app.main == "results" else app.main or "default"  # results may be evicted
+    name = app.main or "default"
+    if name == "results":  # the result backend has that prefix, and its keys may be evicted
+        name = "beat/results"
     return setting | {"prefix": f"{prefix_of(setting, (options or {}).get('global_keyprefix'))}{name}/"}
 
 
