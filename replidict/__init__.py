@@ -10,6 +10,7 @@ import typing as _typing
 
 from replidict.api import pickles as _pickles
 from replidict.api.archive import Archive, Past, Version
+from replidict.api.consistent_view import ConsistentView
 from replidict.api.leadership import Leadership
 from replidict.api.leases import Lease
 from replidict.api.listener import Listener
@@ -61,6 +62,7 @@ __all__ = [
     "Change",
     "ClosedError",
     "Codec",
+    "ConsistentView",
     "DictFull",
     "DiskFull",
     "DecodingError",

@@ -168,7 +168,7 @@ def test_it_does_what_the_methods_for_threads_do(tmp_path: Path, kind: str, monk
 
 def test_no_method_is_missing() -> None:
     """`AsyncDict` has the methods of `ReplicatedDict`, with the same parameters. Those that may wait are coroutines."""
-    only_blocking = {"aio", "attach", "connect", "copy", "restore", "submit"}
+    only_blocking = {"aio", "attach", "connect", "copy", "restore", "submit", "with_consistency"}
     not_coroutines = {
         "items", "keys", "leader", "lease", "lock", "locks", "on_stop", "queue", "queues", "register", "revision",
         "run_as_leader", "scan", "semaphore", "status", "stream", "sub", "transaction", "ttl", "values", "watch",
@@ -181,8 +181,9 @@ def test_no_method_is_missing() -> None:
         of_blocking, of_async = (
             inspect.signature(getattr(kind, name)).parameters for kind in (ReplicatedDict, AsyncDict)
         )
+        never_waits = {"linearizable", "max_staleness", "timeout"} if name in ("scan", "ttl") else set()
         assert [(p.name, p.kind, p.default) for p in of_async.values() if p.name != "default"] == [
-            (p.name, p.kind, p.default) for p in of_blocking.values() if p.name != "default"
+            (p.name, p.kind, p.default) for p in of_blocking.values() if p.name not in {"default", *never_waits}
         ], name
     assert inspect.signature(aio.open).parameters == inspect.signature(ReplicatedDict).parameters
     assert inspect.signature(aio.attach).parameters == inspect.signature(ReplicatedDict.attach).parameters

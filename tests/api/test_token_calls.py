@@ -92,6 +92,7 @@ NAMING = {
     "ReplicatedDict.get_many": (READS, lambda d, k: d.get_many(["own/x", k])),
     "ReplicatedDict.read": (READS, lambda d, k: (a := blocking(d).aio).read(a.leader, k)),
     "ReplicatedDict.versioned": (READS, lambda d, k: d.versioned(k)),
+    "ReplicatedDict.with_consistency": (READS, lambda d, k: blocking(d).with_consistency(linearizable=True)[k]),
     "ReplicatedDict.ttl": (READS, lambda d, k: d.ttl(k)),
     "ReplicatedDict.watch": (READS, lambda d, k: inside(d.watch(k, snapshot=True), lambda watch: watch.next(60))),
     "ReplicatedDict.on_change": (READS, lambda d, k: inside(d.on_change(repr, k, snapshot=True), catch_up)),

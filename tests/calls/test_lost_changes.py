@@ -234,6 +234,18 @@ def test_an_update_that_overwrites_another_one(any_dict):
     assert d["n"] == 6
 
 
+def test_a_consistent_view_warns_as_its_dict_does(any_dict):
+    """A linearizable read returns a copy too, and doesn't make `+=` atomic. That holds whether the key is copied."""
+    for prefix in ("a/", "b/"):
+        part = any_dict.sub(prefix)
+        part.update(n=0, list=[])
+        view = part.with_consistency(linearizable=True)
+        assert not warnings_of("d['n'] += 1; d['n'] += 1; kept = d['list']; kept.append(1)", view)
+        for lost in ("d['list'].append(1)", "d.get('list').append(1)", "d['n'] += d.pop('n')"):
+            [warning] = warnings_of(lost, view)
+            assert warning.filename == "<program>" and warning.category is LostChangeWarning
+
+
 def test_an_update_that_has_failed_is_forgotten(tmp_path):
     """If `d[key] += x` fails between its read and its write, the revision that it has read is forgotten. A later run of
     the same statement must not get a false warning from it."""

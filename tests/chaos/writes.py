@@ -78,6 +78,11 @@ class Clients(Loops):
                 if answer.value is not False and not answer.surely_not:
                     self._account.note_increment(key, read.value + 1 if answer.ok else None)
 
+    def _read(self, node: Process, key: str, through_view: bool) -> Answer:
+        if through_view:
+            return node.call("get_through_view", key, timeout=TIMEOUT)
+        return node.call("get", key, linearizable=True, timeout=TIMEOUT)
+
     def _registers(self, node: Process, name: str, rng: random.Random) -> None:
         seen = 0
         for number in self._rounds_on(node):
@@ -86,7 +91,7 @@ class Clients(Loops):
             kind = rng.choices(["get", "set", "compare_and_set", "pop"], [5, 3, 3, 1])[0]
             argument: Any = None
             if kind == "get":
-                answer = node.call("get", key, linearizable=True, timeout=TIMEOUT)
+                answer = self._read(node, key, through_view=rng.random() < 0.5)
                 seen = seen if answer.value is None else answer.value
             elif kind == "set":
                 argument = value

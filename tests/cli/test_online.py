@@ -48,6 +48,9 @@ from tests.support.clusters import (
     free_addresses,
     leader_of,
     open_member,
+    standing_still,
+    steady_leader,
+    wait_for_leader,
     wait_until,
     wire_of,
     without_a_quorum,
@@ -585,6 +588,24 @@ def test_a_backup_without_a_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     with without_a_quorum(tmp_path / "nodes") as node:
         done = run(node, "backup", tmp_path / "b")
     assert done.exit_code == 0 and "may lack the newest writes" in done.stderr
+
+
+def test_a_backup_of_a_node_that_is_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower that knows its leader, but can't catch up with it, still makes a backup. A hint on standard error
+    says that it may be old. A follower that is current gives no hint."""
+    with cluster(tmp_path / "nodes") as nodes:
+        leader = steady_leader(nodes)
+        wait_for_leader(nodes)
+        follower = next(node for node in nodes if node is not leader)
+        leader["a"] = 1
+        monkeypatch.setattr(disk, "CURRENT_WITHIN", 30.0)
+        current = run(follower, "backup", tmp_path / "current", "--json")
+        monkeypatch.setattr(disk, "CURRENT_WITHIN", 0.1)
+        with standing_still(leader):
+            behind = run(follower, "backup", tmp_path / "behind", "--json")
+    assert (current.exit_code, json.loads(current.stdout)["keys"], current.stderr) == (0, 1, "")
+    assert (behind.exit_code, json.loads(behind.stdout)["keys"]) == (0, 1)
+    assert "is behind its cluster" in behind.stderr and "may lack the newest writes" in behind.stderr
 
 
 def test_a_node_that_falls_silent(nodes: list[Dict], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -84,6 +84,8 @@ async def reads(d, n):
     await do(d.versioned(key))
     view.ttl("")
     view.scan(limit=n + 1)
+    current = view.with_consistency(linearizable=True)
+    assert current[""] and [*current.items()]
     assert all([view.copy(), view.snapshot(), [*view.keys()], [*view.values()], [*view.items()], len(view)])
     d.status()
     await do(d.delete(key))

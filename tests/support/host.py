@@ -32,8 +32,11 @@ from contextlib import suppress
 from types import ModuleType
 from typing import Any
 
-NOT_IMPORTED = {"__main__", "antigravity", "idlelib", "lib2to3", "test", "this", "tkinter", "turtle", "turtledemo"}
-"""These do something when they are imported, or are programs."""
+NOT_IMPORTED = {
+    "__main__", "antigravity", "idlelib", "lib2to3", "test", "this", "_tkinter", "tkinter", "turtle", "turtledemo",
+    "_msi", "msilib", "winsound",
+}  # fmt: skip
+"""These are programs, do something when they are imported, or need a desktop."""
 
 
 def standard_library() -> dict[str, ModuleType]:

@@ -19,7 +19,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from importlib import import_module
 from typing import Any
@@ -174,6 +174,11 @@ def run_node(config: dict[str, Any]) -> None:
                 return scissors.arm(args)
             case "len":
                 return len(opened)
+            case "get_through_view":
+                view = opened.with_consistency(linearizable=True, **kwargs)
+                with suppress(KeyError):
+                    return view[args[0]]
+                return None
             case "run":
                 return run_function(*args)
             case "update":

@@ -174,12 +174,36 @@ def test_without_faults_nothing_goes_wrong() -> None:
     assert sorted(ended) == [0, 1, 2]
 
 
+@pytest.mark.parametrize("level", [{"linearizable": True}, {"max_staleness": 0}], ids=str)
+def test_reads_with_consistency_options(level) -> None:
+    """A workload's coroutines take the options, and a view refuses to block there. In `check`, both ways work."""
+    checked = []
+
+    async def program(d: Any, node: int, random: random.Random) -> None:
+        await d.set(f"a/{node}", node, ttl=3600)
+        assert (await d.snapshot(**level))[f"a/{node}"] == node
+        if not d.status().is_leader:
+            with pytest.raises(RuntimeError, match="only coroutines can wait"):
+                len(d.sync.with_consistency(linearizable=True))
+
+    def check(dicts: list[Any]) -> None:
+        for d in dicts:
+            part = d.sub("a/")
+            assert part.with_consistency(**level) == part.snapshot(**level) == {"0": 0, "1": 1, "2": 2}
+            assert d.with_consistency(**level)["a/1"] == part.get("1", **level) == d.get_many(["a/1"], **level)["a/1"]
+            assert part.scan(**level) == part.scan() and part.ttl("1", **level) > 0
+            checked.append(d)
+
+    simulate(program, faults=(), check=check)
+    assert len(checked) == 3
+
+
 def test_what_would_wait_in_real_time_is_refused(tmp_path) -> None:
     """In a simulation, the blocking interface `d.sync` refuses every method that would wait, and changes nothing,
     because only simulated time could end the wait. The test tries all methods except the plain reads."""
     ReplicatedDict(tmp_path).close()
     reads = "aio attach connect copy get items keys leader locks on_stop queues restore revision scan snapshot status"
-    reads += " get_many queue stream sub ttl usage values"
+    reads += " get_many queue stream sub ttl usage values with_consistency"
     writes = {name for name in dir(ReplicatedDict) if not name.startswith("_")} - {"versioned", *reads.split()}
     arguments: dict[str, tuple[Any, ...]] = {
         "barrier": (), "clear": (), "close": (), "lease": (), "members": (), "popitem": (), "transaction": (),

@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 from typing_extensions import override
 
@@ -24,9 +24,10 @@ from replidict.fsm.values.codec import DEFAULT_CODEC, decode_key
 from replidict.local_copy.calls import Prepared
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.proposals import Write
-from replidict.local_copy.waiting import Steps
+from replidict.local_copy.waiting import Arguments, Returned, Steps, Waiter
 from replidict.node.raft_node import RaftNode
 from replidict.options import Seconds
+from replidict.runtime.threads import running_loop
 from replidict.status import Status
 from replidict.testing.simulator.loop import Trace, Violation
 from replidict.testing.simulator.machine import Machine
@@ -69,8 +70,24 @@ def _waits(*arguments: object, **named: object) -> NoReturn:
     raise RuntimeError("only coroutines can wait in a simulation: await the methods of the workload's own dict")
 
 
+def _is_in_workload() -> bool:
+    return isinstance(running_loop(), ProgramLoop)
+
+
 class _SimulatedCore(DictCore[Any, Any]):
-    run = _waits
+    """Outside the workloads, every read is current: `simulate` calls `check` only after all nodes have applied the same
+    entries."""
+
+    @override
+    def run(self, steps: Callable[[Waiter, *Arguments], Steps[Returned]], *arguments: *Arguments) -> Returned:
+        # `get_many` is the only read that comes here even if it needn't wait.
+        if _is_in_workload() or cast(object, steps) != self.getting_many:
+            _waits()
+        return super().run(steps, *arguments)
+
+    @override
+    def _is_fresh(self, linearizable: bool, max_staleness: Seconds | None) -> bool:
+        return super()._is_fresh(linearizable, max_staleness) or not _is_in_workload()
 
 
 class SimulatedDict(ReplicatedDict[Any, Any]):
@@ -165,8 +182,10 @@ class ProgramDict(AsyncDict[Any, Any]):
     close = _not_simulated
 
     @override
-    async def snapshot(self, *, linearizable: bool = False, timeout: Seconds | None = None) -> dict[Any, Any]:
-        await self._catch_up(linearizable, None, timeout)
+    async def snapshot(
+        self, *, linearizable: bool = False, max_staleness: Seconds | None = None, timeout: Seconds | None = None
+    ) -> dict[Any, Any]:
+        await self._catch_up(linearizable, max_staleness, timeout)
         return self.sync.snapshot()
 
 

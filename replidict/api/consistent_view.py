@@ -1,0 +1,247 @@
+"""`ConsistentView`, a mapping whose reads are linearizable, or have a limit on their staleness."""
+
+from __future__ import annotations
+
+from collections.abc import (
+    Callable,
+    Collection,
+    Hashable,
+    ItemsView,
+    Iterator,
+    KeysView,
+    Mapping,
+    MappingView,
+    MutableMapping,
+    Reversible,
+    ValuesView,
+)
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
+
+from typing_extensions import override
+
+from replidict.api.core import ABSENT, D, DictCore, K, T, Unpicklable, V
+from replidict.options import Seconds
+
+if TYPE_CHECKING:
+    from replidict.api.core import Pairs
+
+K2 = TypeVar("K2", bound=Hashable)
+
+
+class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K, V]):
+    """A mapping with the contents of a dict, whose reads first wait until this node is recent enough.
+    `ReplicatedDict.with_consistency` returns it.
+
+    It has the methods of `dict`, apart from `fromkeys`. For `scan`, locks and the rest, use the `ReplicatedDict`.
+
+    Each read catches up once, and then reads as the dict does, or raises `ReadTimeout`. So an iteration sees one
+    snapshot, and the result of `keys`, `values` or `items` catches up whenever it is used. `dict(view)` reads the
+    values one by one, and catches up for each of them: use `view.copy()` instead. `repr` never waits.
+
+    Writes are the dict's own, and have the dict's timeout. So `pop`, `popitem`, `setdefault`, `update` and `clear` are
+    atomic, but `view[key] += 1` is not.
+
+    The view is thread-safe. It keeps its dict open, and need not be closed itself. Its reads block, so coroutines pass
+    the options to each call of `d.aio` instead.
+
+    Example:
+        >>> sessions = d.sub("sessions/").with_consistency(linearizable=True)
+        >>> sessions["7f3a"] = "alice"
+        >>> "7f3a" in sessions, sessions.copy()
+        (True, {'7f3a': 'alice'})
+    """
+
+    _instead = "open the dict there as well and call with_consistency(), or send copy(), a plain dict"
+
+    def __init__(
+        self,
+        d: Any,
+        core: DictCore[K, V],
+        options: tuple[bool, Seconds | None, Seconds | None],
+        dict_for: Callable[[DictCore[K, V]], Any] | None,
+    ) -> None:
+        """Use `ReplicatedDict.with_consistency` instead.
+
+        `options` are `linearizable`, `max_staleness` and `timeout`. `dict_for` makes a dict like `d` from another core,
+        or is None if every read has to go through `d` itself.
+        """
+        self._dict: dict[K, V] = d
+        self._core = core
+        self._options = options
+        self._plain: dict[K, V] = d
+        """Reads after this node has caught up. If it has to ask the node, it waits for the view's timeout."""
+        self._asking: dict[K, V] | None = None
+        """Reads a key that `copy=` leaves out. The node catches up before it answers, which saves a round trip."""
+        if dict_for is not None:
+            _, _, timeout = options
+            self._plain = dict_for(core.view(core.keyspace_with(timeout=timeout), core.codec))
+            self._asking = dict_for(core.view(core.keyspace_with(*options), core.codec))
+
+    # -- reading ----------------------------------------------------------------------------------------------------
+
+    def _caught_up(self) -> dict[K, V]:
+        """Catch up, and return the dict to read."""
+        if (wait := self._core.wait_before_read(*self._options)) is not None:
+            self._core.run(wait)
+        return self._plain
+
+    def _reader_of(self, key: object) -> dict[K, V]:
+        """Like `_caught_up`, for a read of one key."""
+        core = self._core
+        if self._asking is not None and core.copy.is_readable and core.keyspace.query_for(key) is not None:
+            return self._asking
+        return self._caught_up()
+
+    @override
+    def __getitem__(self, key: K) -> V:
+        return self._reader_of(key)[key]
+
+    @overload
+    def get(self, key: K, /) -> V | None: ...
+    @overload
+    def get(self, key: K, default: V | D) -> V | D: ...
+    @override
+    def get(self, key: K, default: Any = None) -> Any:
+        """Return the value of a key, or `default` if it is absent."""
+        return self._reader_of(key).get(key, default)
+
+    @override
+    def __contains__(self, key: object) -> bool:
+        return key in self._reader_of(key)
+
+    @override
+    def __len__(self) -> int:
+        return len(self._caught_up())
+
+    @override
+    def __iter__(self) -> Iterator[K]:
+        return iter(self._caught_up())
+
+    @override
+    def __reversed__(self) -> Iterator[K]:
+        return reversed(self._caught_up())
+
+    @override
+    def keys(self) -> ConsistentKeys[K]:
+        """Return a view of the keys, which catches up whenever it is used."""
+        return ConsistentKeys(self, lambda: self._caught_up().keys())
+
+    @override
+    def items(self) -> ConsistentItems[K, V]:
+        """Return a view of the pairs, which catches up whenever it is used."""
+        return ConsistentItems(self, lambda: self._caught_up().items())
+
+    @override
+    def values(self) -> ConsistentValues[V]:
+        """Return a view of the values, which catches up whenever it is used."""
+        return ConsistentValues(self, lambda: self._caught_up().values())
+
+    def copy(self) -> dict[K, V]:
+        """Return a snapshot as a plain dict."""
+        return self._caught_up().copy()
+
+    __copy__ = copy
+
+    @overload
+    def __or__(self, other: Mapping[K, V]) -> dict[K, V]: ...
+    @overload
+    def __or__(self, other: Mapping[K2, D]) -> dict[K | K2, V | D]: ...
+    def __or__(self, other: Mapping[Any, Any]) -> dict[Any, Any]:
+        return self.copy() | dict(other.items()) if isinstance(other, Mapping) else NotImplemented
+
+    @overload
+    def __ror__(self, other: Mapping[K, V]) -> dict[K, V]: ...
+    @overload
+    def __ror__(self, other: Mapping[K2, D]) -> dict[K | K2, V | D]: ...
+    def __ror__(self, other: Mapping[Any, Any]) -> dict[Any, Any]:
+        return dict(other.items()) | self.copy() if isinstance(other, Mapping) else NotImplemented
+
+    @override
+    def __repr__(self) -> str:
+        linearizable, max_staleness, _ = self._options
+        level = "linearizable=True" if linearizable else f"max_staleness={max_staleness!r}"
+        return f"<{type(self).__name__} with {level} of {self._dict!r}>"
+
+    # -- writing ----------------------------------------------------------------------------------------------------
+    #
+    # The methods that `MutableMapping` provides would read and then write, which is not atomic.
+
+    @override
+    def __setitem__(self, key: K, value: V) -> None:
+        self._dict[key] = value
+
+    @override
+    def __delitem__(self, key: K) -> None:
+        del self._dict[key]
+
+    @overload
+    def pop(self, key: K, /) -> V: ...
+    @overload
+    def pop(self, key: K, /, default: V | D) -> V | D: ...
+    @override
+    def pop(self, key: K, /, default: Any = ABSENT) -> Any:
+        """Remove a key and return its value. See `ReplicatedDict.pop`."""
+        return self._dict.pop(key) if default is ABSENT else self._dict.pop(key, default)
+
+    @override
+    def popitem(self) -> tuple[K, V]:
+        """Remove and return the most recently inserted pair. See `ReplicatedDict.popitem`."""
+        return self._dict.popitem()
+
+    @overload
+    def setdefault(self: ConsistentView[K, D | None], key: K, default: None = None) -> D | None: ...
+    @overload
+    def setdefault(self, key: K, default: V) -> V: ...
+    @override
+    def setdefault(self, key: K, default: Any = None) -> Any:
+        """Store `default` if the key is absent, and return the stored value. See `ReplicatedDict.setdefault`."""
+        return self._dict.setdefault(key, default)
+
+    @overload
+    def update(self, other: Pairs[K, V], /) -> None: ...
+    @overload
+    def update(self: ConsistentView[str, V], other: Pairs[str, V], /, **values: V) -> None: ...
+    @overload
+    def update(self: ConsistentView[str, V], **values: V) -> None: ...
+    @override  # type: ignore[misc]  # mypy assumes that `values` may contain the name of a positional-only argument
+    def update(self, other: Any = (), /, **values: Any) -> None:
+        """Store many values as one command. See `ReplicatedDict.update`."""
+        self._dict.update(other, **values)
+
+    def __ior__(self, other: Pairs[K, V]) -> Self:  # type: ignore[misc]  # accepts an iterable of pairs, like `dict`
+        self.update(other)
+        return self
+
+    @override
+    def clear(self) -> None:
+        """Remove all keys, as one command. See `ReplicatedDict.clear`."""
+        self._dict.clear()
+
+
+class _CatchingUp(MappingView, Generic[T]):
+    """The keys, values or pairs of a `ConsistentView`. `current` catches up, and returns those of the dict."""
+
+    def __init__(self, view: Mapping[Any, Any], current: Callable[[], Collection[T]]) -> None:
+        super().__init__(view)
+        self._current = current
+
+    def __iter__(self) -> Iterator[T]:
+        return iter(self._current())
+
+    def __reversed__(self) -> Iterator[T]:
+        return reversed(self._current())  # type: ignore[call-overload,no-any-return]  # the views of a dict support it
+
+    def __contains__(self, item: object) -> bool:
+        return item in self._current()
+
+
+class ConsistentKeys(_CatchingUp[T], KeysView[T]):
+    """What `ConsistentView.keys` returns."""
+
+
+class ConsistentItems(_CatchingUp[tuple[T, D]], ItemsView[T, D]):
+    """What `ConsistentView.items` returns."""
+
+
+class ConsistentValues(_CatchingUp[T], ValuesView[T]):
+    """What `ConsistentView.values` returns."""
