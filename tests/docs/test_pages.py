@@ -99,7 +99,7 @@ def test_python_blocks_are_found() -> None:
     """`python_blocks` finds the examples of the README and the tutorial, so the other tests don't pass
     for lack of any.
     """
-    assert len(python_blocks(README)) == 1
+    assert len(python_blocks(README)) == 2
     assert sum(block.output is not None for block in python_blocks((ROOT / "docs" / "tutorial.md").read_text())) >= 8
 
 
