@@ -46,9 +46,14 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
 
     Example:
         >>> sessions = d.sub("sessions/").with_consistency(linearizable=True)
-        >>> sessions["7f3a"] = "alice"
-        >>> "7f3a" in sessions, sessions.copy()
-        (True, {'7f3a': 'alice'})
+        >>> sessions.update({"7f3a": "alice", "c901": "bob"})
+        >>> "7f3a" in sessions, sessions.get("c901"), sessions.copy()
+        (True, 'bob', {'7f3a': 'alice', 'c901': 'bob'})
+        >>> list(sessions.keys()), list(sessions.values()), list(sessions.items())
+        (['7f3a', 'c901'], ['alice', 'bob'], [('7f3a', 'alice'), ('c901', 'bob')])
+        >>> sessions.setdefault("7f3a", "eve"), sessions.pop("7f3a"), sessions.popitem()
+        ('alice', 'alice', ('c901', 'bob'))
+        >>> sessions.clear()
     """
 
     _instead = "open the dict there as well and call with_consistency(), or send copy(), a plain dict"
@@ -102,7 +107,15 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
     def get(self, key: K, default: V | D) -> V | D: ...
     @override
     def get(self, key: K, default: Any = None) -> Any:
-        """Return the value of a key, or `default` if it is absent."""
+        """Return the value of a key, or `default`.
+
+        Args:
+            key: The key.
+            default: What to return if the key is absent.
+
+        Raises:
+            ReadTimeout, DecodingError, ClosedError, StorageError: As for `ReplicatedDict.get`.
+        """
         return self._reader_of(key).get(key, default)
 
     @override
@@ -137,7 +150,11 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
         return ConsistentValues(self, lambda: self._caught_up().values())
 
     def copy(self) -> dict[K, V]:
-        """Return a snapshot as a plain dict."""
+        """Return a snapshot as a plain dict.
+
+        Raises:
+            ReadTimeout, DecodingError, ClosedError, StorageError: As for `ReplicatedDict.get`.
+        """
         return self._caught_up().copy()
 
     __copy__ = copy
@@ -180,12 +197,28 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
     def pop(self, key: K, /, default: V | D) -> V | D: ...
     @override
     def pop(self, key: K, /, default: Any = ABSENT) -> Any:
-        """Remove a key and return its value. See `ReplicatedDict.pop`."""
+        """Remove a key and return its value.
+
+        Args:
+            key: The key.
+            default: What to return if the key is absent.
+
+        Raises:
+            KeyError: The key is absent and there is no `default`.
+            DecodingError: This machine can't decode the value.
+            NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `ReplicatedDict.set`.
+        """
         return self._dict.pop(key) if default is ABSENT else self._dict.pop(key, default)
 
     @override
     def popitem(self) -> tuple[K, V]:
-        """Remove and return the most recently inserted pair. See `ReplicatedDict.popitem`."""
+        """Remove and return the most recently inserted pair.
+
+        Raises:
+            KeyError: The mapping is empty.
+            DecodingError: This machine can't decode the value.
+            NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `ReplicatedDict.set`.
+        """
         return self._dict.popitem()
 
     @overload
@@ -194,7 +227,16 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
     def setdefault(self, key: K, default: V) -> V: ...
     @override
     def setdefault(self, key: K, default: Any = None) -> Any:
-        """Store `default` if the key is absent, and return the stored value. See `ReplicatedDict.setdefault`."""
+        """Store `default` if the key is absent, and return a copy of the stored value.
+
+        Args:
+            key: The key.
+            default: The value to store.
+
+        Raises:
+            DecodingError: This machine can't decode the value.
+            EncodingError, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `ReplicatedDict.set`.
+        """
         return self._dict.setdefault(key, default)
 
     @overload
@@ -205,7 +247,15 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
     def update(self: ConsistentView[str, V], **values: V) -> None: ...
     @override  # type: ignore[misc]  # mypy assumes that `values` may contain the name of a positional-only argument
     def update(self, other: Any = (), /, **values: Any) -> None:
-        """Store many values as one command. See `ReplicatedDict.update`."""
+        """Store many values, as `ReplicatedDict.update` does.
+
+        Args:
+            other: A mapping, or pairs of keys and values.
+            values: More pairs, with str keys.
+
+        Raises:
+            EncodingError, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `ReplicatedDict.set`.
+        """
         self._dict.update(other, **values)
 
     def __ior__(self, other: Pairs[K, V]) -> Self:  # type: ignore[misc]  # accepts an iterable of pairs, like `dict`
@@ -214,7 +264,11 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
 
     @override
     def clear(self) -> None:
-        """Remove all keys, as one command. See `ReplicatedDict.clear`."""
+        """Remove all keys, as one command.
+
+        Raises:
+            NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `ReplicatedDict.set`.
+        """
         self._dict.clear()
 
 

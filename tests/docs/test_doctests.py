@@ -34,6 +34,9 @@ CLASSES = {name: each for name in replidict.__all__ if isinstance(each := getatt
 SECTIONS = re.compile(r"^(Args|Returns|Raises|Attributes|Example):$", re.MULTILINE)
 
 NEVER_RAISES = {
+    "ConsistentView.items",
+    "ConsistentView.keys",
+    "ConsistentView.values",
     "Following.close",
     "Leadership.stop",
     "Lease.revoke",
