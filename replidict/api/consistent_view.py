@@ -7,12 +7,14 @@ from collections.abc import (
     Collection,
     Hashable,
     ItemsView,
+    Iterable,
     Iterator,
     KeysView,
     Mapping,
     MappingView,
     MutableMapping,
     Reversible,
+    Set,
     ValuesView,
 )
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
@@ -289,11 +291,32 @@ class _CatchingUp(MappingView, Generic[T]):
         return item in self._current()
 
 
-class ConsistentKeys(_CatchingUp[T], KeysView[T]):
+class _CatchingUpSet(_CatchingUp[T]):
+    """Replaces those operations of `Set` that would catch up for each element of the other operand."""
+
+    _current: Callable[[], Set[T]]
+
+    def __and__(self, other: Any) -> Any:
+        return self._current() & other
+
+    __rand__ = __and__
+
+    def __rsub__(self, other: Any) -> Any:
+        return other - self._current()
+
+    def __ge__(self, other: Any) -> bool:
+        return bool(self._current() >= other)
+
+    def isdisjoint(self, other: Iterable[Any]) -> bool:
+        """Return whether no element of `other` is among these."""
+        return self._current().isdisjoint(other)
+
+
+class ConsistentKeys(_CatchingUpSet[T], KeysView[T]):
     """What `ConsistentView.keys` returns."""
 
 
-class ConsistentItems(_CatchingUp[tuple[T, D]], ItemsView[T, D]):
+class ConsistentItems(_CatchingUpSet[tuple[T, D]], ItemsView[T, D]):
     """What `ConsistentView.items` returns."""
 
 

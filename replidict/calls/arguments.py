@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import re
-import warnings
 from collections.abc import Callable, Iterable, Mapping
 from functools import wraps
 from itertools import islice
@@ -328,11 +327,9 @@ def warn_of_options(named: Mapping[str, Any]) -> None:
     if options:
         names = ", ".join(map(repr, options))
         usage = ", ".join(f"{name}=..." for name in options)
-        warnings.warn(
+        warn_caller(
             f"update() stores {names} as a key, as dict does: if you mean the option, write set_many(items, {usage}); "
-            f"if you mean the key, update({{{options[0]!r}: ...}})",
-            UserWarning,
-            stacklevel=3,
+            f"if you mean the key, update({{{options[0]!r}: ...}})"
         )
 
 

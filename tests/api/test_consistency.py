@@ -11,6 +11,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from itertools import count, product
+from operator import and_, ge
 
 import pytest
 
@@ -179,18 +180,21 @@ def test_in_a_test_cluster():
                 read(nodes[follower], "k", max_staleness=0, timeout=TIMEOUT)
 
 
-def test_a_query_has_the_timeout_of_its_call(tmp_path):
-    """If the copy is recent enough but lacks the keys, a read still waits only for its own timeout."""
+def test_a_query_has_the_timeout_of_its_call(tmp_path, monkeypatch):
+    """If the copy is recent enough but lacks the keys, a read still waits only for its own timeout. So does a
+    view whose copy is still loading."""
     with (
         cluster(tmp_path, 1, options=QUICK) as [node],
         ReplicatedDict.connect(node.status().address, copy=False, timeout=600) as d,
     ):
         d.barrier()
         with standing_still(node):
-            for name, read in READS.items():
-                if "snapshot" not in name:  # its timeout is only for catching up
-                    with pytest.raises(ReadTimeout, match="no copy of the requested keys"):
-                        read(d, "k", max_staleness=3600, timeout=TIMEOUT)
+            for read in READS.values():
+                with pytest.raises(ReadTimeout, match="no copy of the requested keys"):
+                    read(d, "k", max_staleness=3600, timeout=TIMEOUT)
+            with monkeypatch.context() as loading, pytest.raises(ReadTimeout):
+                loading.setattr(copy_of(d), "is_readable", False)
+                d.with_consistency(linearizable=True, timeout=TIMEOUT)["k"]
 
 
 @contextmanager
@@ -229,6 +233,19 @@ def test_keys_values_and_items_catch_up_whenever_they_are_used(nodes):
         assert element in held
         leader[number + 10] = "later"
         assert len([*iter(held)]) == 2 * (number + 1)
+
+
+def test_a_set_operation_catches_up_once(nodes, monkeypatch):
+    """However large the other operand is."""
+    leader, follower = nodes
+    leader.update({1: 1, 2: 2})
+    view = follower.with_consistency(linearizable=True)
+    plain = {1: 1, 2: 2}
+    for name, other in [("keys", {2, 3, 4}), ("keys", {1, 2}), ("items", {(2, 2), (3, 3), (4, 4)})]:
+        for operation in (and_, ge, lambda a, b: b & a, lambda a, b: b - a, lambda a, b: a.isdisjoint(b)):
+            with requests_of(follower, monkeypatch) as requests:
+                assert operation(getattr(view, name)(), other) == operation(getattr(plain, name)(), other)
+            assert len(requests) == 1
 
 
 def test_the_writes_of_a_view_are_single_commands(nodes, monkeypatch):
@@ -312,6 +329,30 @@ def test_a_subclass_with_the_old_signatures(tmp_path, is_copied):
             assert d.aio.scan("k") == [("K", 1)] and d.aio.ttl("k") is None
             assert asyncio.run(d.aio.versioned("k", max_staleness=1)).value == 1
             assert asyncio.run(d.aio.snapshot(max_staleness=1)) == view.copy()
+
+
+def test_an_update_through_a_view_uses_the_set_of_a_subclass(tmp_path):
+    """That also holds for a key that is not copied."""
+
+    class Expiring(ReplicatedDict):
+        def set(self, key, value):
+            return super().set(key, value, ttl=3600)
+
+    with (
+        cluster(tmp_path, 1, options=QUICK) as [node],
+        Expiring.connect(node.status().address, copy=False, timeout=60) as d,
+    ):
+        node["n"] = 1
+        view = d.with_consistency(linearizable=True)
+        view["n"] += 1
+        assert view["n"] == 2 and d.ttl("n") is not None
+
+
+def test_the_warning_of_update_names_the_caller(d):
+    """It doesn't point at the view's own code."""
+    with pytest.warns(UserWarning, match="stores 'ttl' as a key") as warned:
+        d.with_consistency(linearizable=True).update(a=1, ttl=5)
+    assert warned[0].filename == __file__
 
 
 def test_repr_never_waits(nodes):

@@ -176,7 +176,7 @@ def test_without_faults_nothing_goes_wrong() -> None:
 
 @pytest.mark.parametrize("level", [{"linearizable": True}, {"max_staleness": 0}], ids=str)
 def test_reads_with_consistency_options(level) -> None:
-    """A workload's coroutines take the options, and a view refuses to block there. In `check`, both ways work."""
+    """A workload's coroutines take the options, and other reads refuse to block there. In `check`, all work."""
     checked = []
 
     async def program(d: Any, node: int, random: random.Random) -> None:
@@ -185,6 +185,8 @@ def test_reads_with_consistency_options(level) -> None:
         if not d.status().is_leader:
             with pytest.raises(RuntimeError, match="only coroutines can wait"):
                 len(d.sync.with_consistency(linearizable=True))
+            with pytest.raises(RuntimeError, match="only coroutines can wait"):
+                d.sync.scan(linearizable=True)
 
     def check(dicts: list[Any]) -> None:
         for d in dicts:

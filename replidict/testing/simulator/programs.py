@@ -18,6 +18,7 @@ from replidict.aio.async_dict import AsyncDict
 from replidict.aio.waiting import Driver, Inbox, TaskWaiter
 from replidict.api.core import DictCore
 from replidict.api.replicated_dict import ReplicatedDict
+from replidict.calls.keyspace import Keyspace
 from replidict.errors import ReplidictError
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import DEFAULT_CODEC, decode_key
@@ -123,6 +124,13 @@ class SimulatedDict(ReplicatedDict[Any, Any]):
     def _catch_up(self, linearizable: bool, max_staleness: Seconds | None, timeout: Seconds | None) -> None:
         """Do nothing, because the copy is always recent enough: `ProgramDict` waits before it reads this dict, and
         `simulate` calls `check` only after all nodes have applied the same entries."""
+
+    @override
+    def _keyspace_to_read(self, linearizable: bool, max_staleness: Seconds | None, timeout: Seconds | None) -> Keyspace:
+        """`ProgramDict` doesn't wait before `scan` and `ttl`. So refuse their options if the copy is not recent."""
+        if linearizable or max_staleness is not None:
+            super()._catch_up(linearizable, max_staleness, timeout)
+        return super()._keyspace_to_read(linearizable, max_staleness, timeout)
 
     @override
     def __repr__(self) -> str:
