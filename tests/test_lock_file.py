@@ -1,8 +1,11 @@
 """`constraints.txt` pins every package that the Makefile installs. `make lock` brings it up to date."""
 
+import os
 import re
 import shutil
+import signal
 import subprocess
+import sys
 import tomllib
 from itertools import chain
 from pathlib import Path
@@ -10,6 +13,9 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+
+from tests.support.clusters import wait_until
+from tests.support.platforms import needs_linux
 
 ROOT = Path(__file__).parents[1]
 LINES = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if not line.startswith("#")]
@@ -58,3 +64,62 @@ def test_the_pins_are_dropped_only_if_they_lack_wheels(tmp_path, target, has_whe
     subprocess.run(make, cwd=tmp_path, check=True, capture_output=True)
     calls = (tmp_path / "calls").read_text().splitlines()
     assert ["constraints.txt" in call for call in calls] == ([True] if has_wheels else [True, False])
+
+
+INSTALLER = """\
+#!/bin/sh
+[ ! -e calls ] || { echo "$*" >> calls; exit; }
+trap 'exit 1' INT
+echo "$*" > calls
+while :; do sleep 0.1; done
+"""
+"""Stands in for pip or apt-get. Its first call waits for Ctrl-C, and then exits with a status, as pip does. bash takes
+that to mean that the program has dealt with the signal."""
+
+
+def write_script(path, text):
+    path.write_text(text)
+    path.chmod(0o755)
+
+
+def installations_despite_ctrl_c(command, folder, environment=None):
+    """Run a command, and press Ctrl-C once it has called `INSTALLER`. Returns the arguments of the later calls."""
+    calls = folder / "calls"
+    with subprocess.Popen(command, cwd=folder, env=environment, start_new_session=True) as process:
+        try:
+            wait_until(lambda: calls.exists() and calls.read_text(), "the installation has begun")
+            os.killpg(process.pid, signal.SIGINT)
+            assert process.wait(30) != 0
+        finally:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+    return calls.read_text().splitlines()[1:]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("make"), reason="needs make")
+@pytest.mark.parametrize("target", [".package", ".group-test"])
+@pytest.mark.parametrize("shell", ["sh", "bash"])
+def test_ctrl_c_does_not_drop_the_pins(tmp_path, target, shell):
+    """Ctrl-C stops `make demo` and `make test`. It is not mistaken for a pinned version that has no wheel."""
+    (tmp_path / ".venv").mkdir()
+    write_script(tmp_path / "pip", INSTALLER)
+    make = ["make", "-f", ROOT / "Makefile", "--old-file=.venv/.pip", "PIP_UNPINNED=./pip", f"SHELL={shell}"]
+    assert installations_despite_ctrl_c([*make, f".venv/{target}"], tmp_path) == []
+
+
+@pytest.mark.slow
+@needs_linux(".ci/run")
+def test_ctrl_c_stops_the_installations_of_ci(tmp_path):
+    """`.ci/run` goes on without a Debian package that can't be installed, but not after Ctrl-C."""
+    (tmp_path / ".ci").mkdir()
+    shutil.copy(ROOT / ".ci" / "run", tmp_path / ".ci")
+    programs = tmp_path / "bin"  # the script finds no others, so it can't install anything
+    programs.mkdir()
+    for name in ("basename", "dirname", "realpath", "sleep"):
+        (programs / name).symlink_to(shutil.which(name))
+    write_script(programs / "apt-get", INSTALLER)
+    write_script(programs / "id", "#!/bin/sh\necho 0")
+    write_script(programs / "mktemp", "#!/bin/sh\nwhile :; do sleep 0.1; done")  # holds up the quick tests
+    environment = {"PATH": str(programs), "PYTHON": sys.executable, "REPLIDICT_FIRST_SEED": "0"}
+    assert installations_despite_ctrl_c([shutil.which("bash"), ".ci/run"], tmp_path, environment) == []
