@@ -1,15 +1,18 @@
-"""Invalid messages are refused when they are decoded."""
+"""Invalid messages are refused when they are decoded, and those of older releases keep their meaning."""
 
 from __future__ import annotations
 
+import importlib
 import math
+import pkgutil
+import re
 from typing import Any, get_args
 
 import msgspec
 import pytest
 from msgspec import inspect
 
-from replidict import HistoryLost, NotCommitted, ReplidictError
+from replidict import HistoryLost, NotCommitted, ReplidictError, messages
 from replidict.fsm import commands as cmd
 from replidict.messages import client_messages, failures, peer_messages
 from replidict.messages.peer_messages import AppendEntries, Entry
@@ -143,3 +146,111 @@ def test_broken_text_is_an_unknown_command() -> None:
     broken = cmd.encode(cmd.Configuration(["n1:1"], [])).replace(b"n1", b"\xff\xfe")
     with pytest.raises(ValueError):
         cmd.decode(broken)
+
+
+WHEN_LEFT_OUT = """
+    client_messages.DoneAnswer warning=''
+    client_messages.FailedAnswer numbers=[]
+    client_messages.StatusAnswer needs_leader=None
+    client_messages.MembersAnswer delays={}
+    client_messages.JoinedAnswer autopilot=None
+    client_messages.RepairVerdict why='' leader=None voter=False used_bytes=0 members=None
+    client_messages.EventsAnswer warning=''
+    client_messages.JobDetails state='waiting' priority=0 delay=0.0 attempts=0 unique=None error=None
+    client_messages.EncodedEntry ttl=None job=None wall_ms=0
+    client_messages.EntriesAnswer done=0.0
+    client_messages.DiscoverAnswer members=None notices=[]
+    client_messages.JoinRequest voter_count=0
+    client_messages.SetWithTtlRequest if_absent=False if_revision=None
+    client_messages.SetFencedRequest ttl=None if_absent=False if_revision=None
+    client_messages.DiscoverRequest founding=None cluster_id='' address=''
+    copy_messages.SecuritySettings other_secrets=[]
+    copy_messages.NodeSettings leader_priority=1 discover=None voter_count=3 zone=None other_secrets=[] archive=None
+        provisional=False
+    copy_messages.Watched wanted=0
+    copy_messages.Subscribe prefixes=[] leases=[] requests=[] resume=None
+    copy_messages.Attach cluster_id='' node_id='' applied=0 leases=[] in_use=True level=None term_id=None
+        subscribe=None max_feature_level=None program=''
+    copy_messages.Report queued_writes=0 needs_leader=False is_in_line=False
+    copy_messages.Connect level=None term_id=None subscribe=None program=''
+    copy_messages.Convert fully_labelled=False
+    copy_messages.Converted error=''
+    copy_messages.Discovered error=''
+    copy_messages.Attached settings=None alone=False security=None wants_codec=False wants_discover=False level=5
+    copy_messages.AttachRefused try_again=False
+    copy_messages.NodeStatus disk_full=False expired=0 frees_room=False serves_urgent=True loaded_at=0
+        out_of_memory=None largest_write=0 round_trips={} confirmed_at=0 is_new=False
+    copy_messages.Reply index=None members=[] backup=None error='' text='' programs=[]
+    copy_messages.Connected old_secret=False level=5
+    copy_messages.Pong leader_age=inf
+    copy_messages.Granted generation=0
+    discovery_messages.Promises given=[] proposed=0 joining=''
+    discovery_messages.NodeReport known=[] lookup_error='' voter=True voter_count=0
+        promises=Promises(given=[], proposed=0, joining='') withdrawn=0 zone='' leader_priority=1
+    effects.Row deadline=None lease=None job=None wall_ms=0
+    effects.WatchEvent previous_revision=0 watch=0
+    effects.Watching oldest=None
+    effects.Standing token=None waits=False reserved=False job=None taken_away=None
+    effects.Answer number=0 revision=0 rows=[] count=0 changed=None series=None position=0 job_counts={} holders=[]
+        error=None tokens=[] quotas=[]
+    handshake.Hello level=1 version_name='0.1.0' may_hold_lease=True process_id='' keeps_copy=False
+        last_index=4611686018427387903 encrypts=False token_id='' max_frame_bytes=2147483648 highest_level=0
+        lineage=Lineage(origin=b'', members_index=0, level=0, roster={})
+    peer_messages.RequestVote pre=False transfer=False
+    peer_messages.AppendEntries round=0 echo=0.0 age=inf clock=0 digest=None agreed=None disk_full=False
+        failure_tolerance=None
+    peer_messages.Fitness just_started=None
+    peer_messages.AppendReply round=0 stamp=0.0 digest=None attentive=False disk_full=False fitness=None
+    peer_messages.MembersAre election_timeout=0.0 autopilot=None node_id='' voter_count=0 voter=True zone=''
+        closing=False roster={}
+    peer_messages.AddMember node_id=None voter_count=0
+    peer_messages.RemoveMember force=False
+    peer_messages.TransferTo address=None
+    peer_messages.MembersRequest padding=b''
+    peer_messages.MembersReply digests={} links_down={} round_trips={} delays={}
+    peer_messages.Process process_id=''
+    peer_messages.Lineage origin=b'' members_index=0 level=0 roster={}
+    peer_messages.Link address=''
+    peer_messages.LinksAre level_hold='' acknowledged={} closing={} max_dict_bytes=0 level_holds={}
+    queries.Expected whole=None ranges=[]
+    queries.Find expected=None
+    queries.Pairs after=None limit=None reverse=False values=True
+    queries.ReadEntries after=0 limit=0 since=None values=True
+    queries.CountJobs nested=False
+    queries.Jobs values=True
+    queries.Tokens token_id=None
+    queries.Quotas under=b''
+    queries.SumUsage limit=None
+"""
+"""The fields that a message may lack, in their order, each with the value that the receiver then assumes.
+
+Add a new field here, with the value that is true of a release that doesn't send it. If no value is, use None for
+"unknown". Don't change a value that has been released."""
+
+
+def optional_fields(kind: type[msgspec.Struct]) -> list[str]:
+    """Return the fields that have a default, as `WHEN_LEFT_OUT` lists them."""
+    optional = [field for field in msgspec.structs.fields(kind) if not field.required]
+    defaults = [field.default_factory() if field.default is msgspec.NODEFAULT else field.default for field in optional]
+    return [f"{field.name}={default!r}" for field, default in zip(optional, defaults, strict=True)]
+
+
+def test_fields_that_an_older_release_leaves_out_keep_their_meaning() -> None:
+    """A default is part of the protocol, because it stands for what an older release can't say. Other tests build their
+    messages with all fields, so they don't notice if it changes."""
+    names = [each.name for each in pkgutil.iter_modules(messages.__path__, "replidict.messages.")]
+    found = {}
+    for module in [*names, "replidict.transport.handshake"]:
+        for name, kind in vars(importlib.import_module(module)).items():
+            if isinstance(kind, msgspec.StructMeta) and kind.__module__ == module and optional_fields(kind):
+                found[f"{module.rpartition('.')[2]}.{name}"] = " ".join(optional_fields(kind))
+    rows = [row.split() for row in re.split(r"\n    (?=\w)", WHEN_LEFT_OUT.strip())]
+    assert found == {name: " ".join(fields) for name, *fields in rows}
+
+
+def test_a_voter_before_1_2_0_does_not_claim_to_know_its_disk() -> None:
+    """Its fitness lacks `just_started`. If that were read as False, a voter that has timed no commit yet would seem to
+    have the fastest disk, and the leader would hand over to it."""
+    fitness_of_1_1_0 = [1, 0.0, True, 2, 0]
+    reply = peer_messages.decode(msgspec.msgpack.encode([4, 3, True, 7, 0, 0.0, None, False, False, fitness_of_1_1_0]))
+    assert reply.fitness.just_started is None
