@@ -240,7 +240,7 @@ async def test_a_blocking_edit_does_not_freeze_its_event_loop(d, is_awaited):
 
 
 GREENLETS = """
-from gevent import joinall, monkey, spawn
+from gevent import monkey, spawn
 monkey.patch_all()
 import asyncio, sys
 from replidict import ReplicatedDict
@@ -250,7 +250,9 @@ def add():
         items.append(1)
 
 async def main():
-    await asyncio.to_thread(joinall, [spawn(add), spawn(add)])
+    greenlets = [spawn(add), spawn(add)]
+    while not all(each.ready() for each in greenlets):  # with gevent, `asyncio.to_thread` hangs on Python 3.14
+        await asyncio.sleep(0.01)
 
 with ReplicatedDict(sys.argv[1], timeout=60) as d:
     asyncio.run(main())

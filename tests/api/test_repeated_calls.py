@@ -184,7 +184,9 @@ def cyclic_garbage(work):
     try:
         work()
         gc.collect()
-        return Counter(each.__qualname__ if inspect.isroutine(each) else type(each).__name__ for each in gc.garbage)
+        # From Python 3.14 on, a `partial` counts as a routine, but it has no name.
+        kinds = (each if inspect.isroutine(each) else type(each) for each in gc.garbage)
+        return Counter(getattr(kind, "__qualname__", "partial") for kind in kinds)
     finally:
         gc.set_debug(0)
         gc.garbage.clear()
