@@ -181,3 +181,20 @@ def test_an_error_that_names_the_flags_itself_is_kept() -> None:
     instead of replacing the argument's name with the flag."""
     with pytest.raises(click.ClickException, match=r"same secret=.*--secret-file"), errors_as_messages():
         security_for("192.0.2.1:7000", None, None, False)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        (["status", "--node", "replidict:///data?connect=127.0.0.1:1"], "either a directory or connect=, not both"),
+        (["inspect", "replidict://?connect=127.0.0.1:1"], "needs a URL with a directory"),
+        (["status", "--node", "127.0.0.1:1", "--token-file", "missing"], "--token-file: can't read the token"),
+    ],
+    ids=["a directory and connect", "connect for files", "no token file"],
+)
+def test_a_way_to_a_node_that_cannot_work_is_refused(tmp_path, monkeypatch, arguments, advice):
+    """The command says what is wrong before it connects or creates anything."""
+    monkeypatch.chdir(tmp_path)
+    done = CliRunner().invoke(main, arguments)
+    assert done.exit_code != 0 and advice in done.stderr
+    assert not list(tmp_path.iterdir())

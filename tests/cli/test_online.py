@@ -30,6 +30,7 @@ from hypothesis import assume, given
 
 from replidict import Options, ReplicatedDict, SecurityError
 from replidict.cli import bench, disk
+from replidict.cli.cluster import _status_fields
 from replidict.cli.literals import for_scripts, from_input, hint_at_literal, read, shown
 from replidict.cli.main import main
 from replidict.cli.options import with_connector
@@ -656,3 +657,25 @@ def test_bench_that_fails_says_why(tmp_path: Path) -> None:
     with open_member(tmp_path, addresses, 0):
         done = run(addresses[0], "bench", "--seconds", "0.1", "--timeout", "0.3", "--connections", "1")
         assert done.exit_code in (3, 4, 6) and "Traceback" not in done.output
+
+
+@pytest.mark.parametrize(
+    ("trouble", "line"),
+    [
+        ({"other_cluster": ("b:1",)}, "a second cluster was found at b:1"),
+        ({"read_only": "the disk is full"}, "read-only: the disk is full"),
+        ({"waiting_for": "a leader"}, "waiting for: a leader"),
+        ({"level_waits_for": "b:1 runs 0.5.0"}, "not higher yet, because b:1 runs 0.5.0"),
+        ({"differing": 2}, "it differs on 2 other members"),
+        ({"queued_writes": 3}, "backlog: 3 writes waiting to be sent"),
+    ],
+)
+def test_the_status_shows_each_kind_of_trouble(d: Dict, trouble: dict[str, Any], line: str) -> None:
+    """Each of these gets a line, which a healthy node doesn't print."""
+
+    def lines(status: Any) -> str:
+        return "\n".join(f"{name}: {value}" for name, value in _status_fields(status, "a:1"))
+
+    assert d.wait_ready(60)
+    assert line in lines(replace(d.status(), **trouble))
+    assert line not in lines(d.status())

@@ -9,14 +9,16 @@ import subprocess
 import sys
 from base64 import b64encode
 from typing import NamedTuple
+from unittest.mock import Mock
 
 import click
 import psutil
 import pytest
 
-from replidict import AccessDenied
+from replidict import AccessDenied, OutcomeUnknown
 from replidict.cli.main import main
 from replidict.cli.options import connector
+from replidict.client.rpc import Client
 from replidict.messages.client_messages import WatchRequest
 from replidict.token_keys import parse_token
 from tests.support.clusters import wait_until
@@ -264,3 +266,12 @@ def test_a_watch_follows_the_updates_of_its_token(both, capsys):
         with pytest.raises(AccessDenied, match="has lost some of its rights"):
             list(parts)
     assert capsys.readouterr().err.count("may not read any keys that begin with 'other/'") == 1
+
+
+def test_a_token_that_may_have_been_created_must_be_revoked(both, monkeypatch):
+    """If the answer is lost, no token is printed, and the error says how to get one with that name."""
+    node, _ = both
+    monkeypatch.setattr(Client, "request", Mock(side_effect=OutcomeUnknown("no answer")))
+    done = run(node, "token", "create", "new", "--read", "a/", REPLIDICT_SECRET=SECRET)
+    assert done.exit_code != 0 and not done.stdout
+    assert "Run `replidict token revoke` for 'new', and create it again" in done.stderr

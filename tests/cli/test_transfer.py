@@ -267,3 +267,24 @@ def test_an_older_node_gets_no_request_that_it_does_not_know(tmp_path: Path, mon
         refused = run(node, "export")
         assert refused.exit_code == 1 and f"runs replidict {OLDEST.version}, which can't do this" in refused.stderr
         assert refused.stdout == "" == stdout_of(node, "keys")
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        (["--key", "id"], "this is an export: leave out --key"),
+        (["--prefix", "p/"], "the key 1 is not a str, so it can't have a prefix"),
+    ],
+    ids=["an export as a table", "a prefix for a number"],
+)
+def test_an_option_that_does_not_fit_the_file_changes_nothing(
+    node: Dict, tmp_path: Path, options: list[str], advice: str
+) -> None:
+    """The import is refused before its first write, with advice."""
+    node.update({"a": 1, 1: 2})
+    file = tmp_path / "file"
+    file.write_text(stdout_of(node, "export"))
+    node.clear()
+    done = run(node, "import", file, *options)
+    assert done.exit_code != 0 and advice in done.stderr
+    assert not node

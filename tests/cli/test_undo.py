@@ -5,11 +5,13 @@ import json
 import os
 import re
 import shutil
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 
-from replidict import Archive, ReplicatedDict, StorageError
+from replidict import Archive, DiskFull, ReplicatedDict, StorageError
+from replidict.calls.revert import Reverting
 from replidict.cli.main import main
 from replidict.fsm.commands import Configuration
 from tests.support.archives import sftp_server
@@ -296,3 +298,48 @@ def test_revert_uses_the_exported_node_if_that_of_the_directory_refuses(tmp_path
         d.clear()
         done = run("revert", tmp_path / "old", "--at", 1, "--timeout", 30, REPLIDICT_NODE=new)
         assert d.get("k", linearizable=True) == 1, done.output
+
+
+@pytest.fixture
+def overwritten(tmp_path):
+    """The directory of a closed dict. Since revision 1, one of its keys was deleted, one changed, and one added."""
+    with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+        d.update(gone=1, changed=1)
+        del d["gone"]
+        d.update(changed=2, new=2)
+    return tmp_path / "d"
+
+
+@pytest.mark.slow
+def test_a_dry_run_lists_what_would_become_of_each_key(overwritten):
+    """Each key is listed with what a revert would do to it."""
+    lines = run("revert", overwritten, "--at", 1, "--dry-run").stdout.splitlines()
+    assert [line.split() for line in lines[:-1]] == [["add", "gone"], ["change", "changed"], ["delete", "new"]]
+
+
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("failure", [DiskFull, KeyboardInterrupt])
+def test_a_revert_that_ends_halfway_says_that_it_can_be_repeated(overwritten, monkeypatch, failure):
+    """After an error or Ctrl-C, the user learns that some keys may have been reverted. A second run does the rest."""
+    write_part = Reverting._write_part
+
+    def write_one_part(*arguments):
+        monkeypatch.setattr(Reverting, "_write_part", Mock(side_effect=failure("no more")))
+        return write_part(*arguments)
+
+    monkeypatch.setattr(Reverting, "_write_part", write_one_part)
+    done = run("revert", overwritten, "--at", 1)
+    assert done.exit_code != 0 and "It is safe to revert again" in done.stderr
+    monkeypatch.undo()
+    assert run("revert", overwritten, "--at", 1).exit_code == 0
+    with ReplicatedDict(overwritten, options=QUICK) as d:
+        assert d == {"gone": 1, "changed": 1}
+
+
+def test_the_history_shortens_a_change_to_many_keys(tmp_path):
+    """The table shows the first 20 keys of a change, and counts the others."""
+    with ReplicatedDict(tmp_path, options=QUICK) as d:
+        d.update({f"k/{number}": 0 for number in range(25)})
+    listed = run("history", tmp_path, "--prefix", "k/").stdout
+    assert listed.count("k/") == 20 and listed.rstrip().endswith("... and 5 more")
