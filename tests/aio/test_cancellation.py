@@ -444,3 +444,29 @@ def test_a_cancelled_call_waits_for_its_thread_without_using_the_cpu(monkeypatch
     anyio.run(main)
     # The task waits once before it is cancelled, and only once more afterwards.
     assert wait.call_count == 2
+
+
+@pytest.mark.parametrize("how", ["watch", "on_change"])
+@in_a_loop
+async def test_a_watch_that_is_cancelled_before_it_has_begun_is_closed(tmp_path: Path, how: str) -> None:
+    """If a task is cancelled while it waits for the node to begin its watch, the watch doesn't stay open."""
+    opened = []
+    with alone(tmp_path / "d", "connected-none", timeout=60) as d, pytest.MonkeyPatch.context() as patch:
+
+        async def hang(watch: Any, *arguments: Any) -> None:
+            opened.append(watch)
+            await asyncio.Future()
+
+        async def begin() -> None:
+            if how == "watch":
+                async with d.aio.watch("k"):
+                    pytest.fail("the block has run")
+            else:
+                await d.aio.on_change(print, "k", snapshot=True)
+
+        patch.setattr(aio.Watch, "_start" if how == "watch" else "next", hang)
+        task = asyncio.create_task(begin())
+        await until(lambda: bool(opened), "the task waits")
+        task.cancel()
+        await asyncio.wait([task])
+        assert task.cancelled() and opened[0]._reader.cursor.closed

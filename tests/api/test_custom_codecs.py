@@ -212,3 +212,16 @@ def test_a_relay_without_programs_gives_up(monkeypatch):
     monkeypatch.setattr(codec_relay, "CONVERT_TIMEOUT", 0.01)
     with pytest.raises(EncodingError, match="none has answered"):
         codec_relay.RelayedCodec().decode(b"7")
+
+
+def test_an_increment_and_a_job_share_a_transaction(tmp_path):
+    """With a codec of its own, the program computes the sum. The job is still put, and only once."""
+    with ReplicatedDict(tmp_path, codec=JSON, options=QUICK) as d:
+        d["sent"] = 1
+        jobs = d.queue("jobs/")
+        with d.transaction() as t:
+            t.increment("sent")
+            jobs.put("mail", t)
+        assert d["sent"] == 2 and len(jobs) == 1
+        with jobs.get() as job:
+            assert job.value == "mail"

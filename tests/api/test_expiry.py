@@ -547,3 +547,11 @@ def test_after_a_fork_leases_are_the_parents(d: Dict) -> None:
         assert in_child(check_in_child) == "(True, True)"
         lease.check()
         held.check()
+
+
+def test_keep_ttl_must_be_a_bool(d):
+    """`keep_ttl=60`, meant as `ttl=60`, is refused, and the key stays as it is."""
+    d["k"] = "old"
+    with pytest.raises(ValueError, match="keep_ttl=60: must be True or False"):
+        d.set("k", "new", keep_ttl=60)
+    assert d["k"] == "old"

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from replidict import EncodingError, InUseError, ReplicatedDict, ReplidictError
-from tests.support.clusters import QUICK, wait_until
+from tests.support.clusters import QUICK, cluster, wait_until
+from tests.support.wire import SECRET
 
 
 @pytest.mark.parametrize(
@@ -163,3 +164,51 @@ def test_a_shelf(d):
     with shelve.Shelf(d) as shelf:
         shelf["a"] = range(3)
         assert dict(shelf) == {"a": range(3)}
+
+
+@pytest.mark.parametrize(
+    ("secret", "call"),
+    [
+        (None, lambda d: d.set_quota("cache/*", "1MiB")),
+        (SECRET, lambda d: d.create_token("app", read=["cache/*"])),
+        (None, lambda d: ReplicatedDict.connect(d.status().address, copy=["cache/*"]).close()),
+    ],
+    ids=["quota", "token", "copy"],
+)
+def test_a_prefix_that_looks_like_a_pattern_gets_a_warning(tmp_path, secret, call):
+    """A prefix that ends in `*` would match no key. The warning names the caller's line, and the prefix to write."""
+    warning = pytest.warns(UserWarning, match="is not a pattern: write 'cache/'")
+    with cluster(tmp_path, 1, secret=secret, options=QUICK) as (d,), warning as caught:
+        call(d)
+    assert [each.filename for each in caught] == [__file__]
+
+
+def test_printing_an_object_shows_its_name_and_state(d):
+    """In a REPL or a log, locks, leases, registrations, queues, jobs and streams say which they are, and how they
+    stand."""
+    lock = d.lock("name")
+    assert "<unlocked replidict.Lock object 'name'" in repr(lock)
+    with lock as held:
+        assert f"<locked replidict.Lock object 'name', token {held.token}," in repr(lock)
+    semaphore = d.semaphore("pool", 3)
+    with semaphore:
+        assert "'pool', 1 of 3 permits held here" in repr(semaphore)
+    with d.lease(600) as lease:
+        assert lease.ttl == 600 and f"<Lease {lease.id}, ttl 600 s, " in repr(lease)
+    assert repr(lease).endswith("lost>")
+    with d.register("key", 1) as registration:
+        assert repr(registration) == "<Registration 'key', registered>"
+    assert repr(registration) == "<Registration 'key', closed>"
+    assert repr(d.stream("log/", keep=5)) == "<Stream 'log/', keep=5>"
+    jobs = d.queue("jobs/")
+    assert repr(jobs) == "<Queue 'jobs/'>"
+    jobs.put("job")
+    job = jobs.get()
+    assert repr(job) == "<Job 1 of 'jobs/', attempt 1>"
+    job.done()
+    assert repr(job) == "<Job 1 of 'jobs/', attempt 1, over>"
+
+
+def test_an_empty_queue_or_stream_is_true(d):
+    """`if queue:` and `queue or default` test for None, as with `queue.Queue`, although there is a `len`."""
+    assert d.queue("jobs/") and d.stream("log/")

@@ -5,11 +5,15 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
+from queue import SimpleQueue
+from unittest.mock import Mock
 
 import pytest
 
+from replidict import AccessDenied
 from tests.support.aio import in_a_loop, until
 from tests.support.clusters import wait_until
+from tests.support.internals import copy_of
 
 
 @pytest.fixture
@@ -98,3 +102,37 @@ def test_an_exit_in_a_callback_for_a_lost_lock_is_logged_and_the_others_still_ru
     lock.held.on_lost(second_callback_ran.set)
     d.break_lock("work", token=lock.held.token)
     assert second_callback_ran.wait(60) and "called sys.exit(), which can't end the program" in caplog.text
+
+
+@in_a_loop
+async def test_a_candidate_whose_request_is_refused_stops_and_says_why(d, caplog, monkeypatch):
+    """If the lock is refused, as after a token has lost its right, the candidate never runs its work, and has the
+    reason in `error`."""
+    calls = []
+    refusal = AccessDenied("the token may not take the lock")
+    monkeypatch.setattr(copy_of(d).locks, "ask", Mock(side_effect=refusal))
+
+    async def work(held):
+        calls.append(held)
+
+    in_thread = d.run_as_leader("thread", calls.append)
+    async with d.aio.run_as_leader("task", work) as in_task:
+        await until(lambda: in_thread.error and in_task.error, "both have stopped")
+    in_thread.stop()
+    assert in_thread.error is in_task.error is refusal
+    assert caplog.text.count("has stopped, because the lock can't be requested") == 2 and not calls
+
+
+def test_the_work_may_stop_its_own_candidate(d):
+    """`stop` doesn't wait for the work if the work itself has called it. The lock is released afterwards."""
+    candidates = SimpleQueue()
+    returned = threading.Event()
+
+    def work(held):
+        candidates.get().stop()
+        returned.set()
+
+    candidate = d.run_as_leader("work", work)
+    candidates.put(candidate)
+    wait_until(lambda: returned.is_set() and not d.locks(), "it has ended")
+    assert candidate.error is None

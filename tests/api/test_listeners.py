@@ -372,3 +372,38 @@ def test_likely_mistakes_are_explained(d):
         d.on_change(asyncio.sleep)
     with pytest.warns(UserWarning, match=r"write on_change\(callback, prefix='flags/'\)"):
         d.on_change(print, "flags/").close()
+
+
+@in_a_loop
+async def test_many_changes_do_not_starve_other_tasks(d):
+    """Other tasks get a turn while a plain callback is given a large snapshot. `async with` closes the listener."""
+    d.set_many(dict.fromkeys(range(200), 0))
+    seen = []
+    async with await d.aio.on_change(seen.append, snapshot=True) as listener:
+        while not seen:
+            await asyncio.sleep(0)
+        assert len(seen) < 200
+        assert await listener.catch_up() and len(seen) == 200
+    d["later"] = 1
+    await d.aio.barrier()
+    assert len(seen) == 200
+
+
+@in_a_loop
+async def test_closing_gives_up_on_a_coroutine_that_hangs(d, caplog):
+    """`close` waits for a running callback only up to the dict's timeout, and then logs that it is still running."""
+    d["k"] = 1
+    has_begun = asyncio.Event()
+    may_end = asyncio.Event()
+
+    async def hang(event):
+        has_begun.set()
+        await may_end.wait()
+
+    listener = await d.aio.on_change(hang, "k", snapshot=True)
+    listener._timeout = 0.01
+    await has_begun.wait()
+    await listener.close()
+    assert "a listener was closed, but its callback is still running" in caplog.text
+    may_end.set()
+    await listener.close()

@@ -560,3 +560,13 @@ def test_a_lock_that_changes_hands_is_not_free(d: Dict, monkeypatch: pytest.Monk
         for look in (lambda: d.leader("x"), lambda: d.locks(), lambda: d.lock("x").locked()):
             holders.clear()
             assert look()
+
+
+@pytest.mark.parametrize("timeout", [-2, float("nan"), 1e100])
+def test_an_impossible_timeout_raises_what_a_threading_lock_raises(d, timeout):
+    """A timeout that is negative, not a number or too large is refused, and the lock is not requested."""
+    with pytest.raises((ValueError, OverflowError)) as expected:
+        threading.Lock().acquire(timeout=timeout)
+    with pytest.raises(expected.type):
+        d.lock("name").acquire(timeout=timeout)
+    assert not d.locks()

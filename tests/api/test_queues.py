@@ -635,3 +635,35 @@ async def test_coroutines_have_the_same(d: Dict) -> None:
             assert entry == (1, "x")
             break
         assert await entries.next(timeout=0) is None
+
+
+def test_a_job_ends_only_in_a_transaction_of_its_own_dict(d, tmp_path):
+    """Anything else is refused, as is a timeout that would be ignored. The job and both dicts stay as they were."""
+    jobs = d.queue("jobs/")
+    jobs.put("job")
+    job = jobs.get()
+    with pytest.raises(TypeError, match="is not a transaction"):
+        job.done(d)
+    with d.transaction() as t, pytest.raises(ValueError, match="give the timeout to the transaction"):
+        jobs.put("another", t, timeout=1)
+    with ReplicatedDict(tmp_path / "other") as other:
+        with other.transaction() as t, pytest.raises(ReplidictError, match="a transaction of another dict"):
+            job.done(t)
+        assert not other
+    with pytest.raises(TypeError, match="must be a str or an exception"):
+        job.fail(404)
+    assert len(jobs) == 1
+    job.done()
+    assert len(jobs) == 0
+
+
+def test_a_first_put_that_times_out_while_creating_the_queue_has_put_nothing(tmp_path):
+    """Whether the queue was created is unknown, but the job was never sent. So the caller may put it again."""
+    with ReplicatedDict(tmp_path / "own", timeout=60) as d:
+        d["k"] = 1
+        jobs = d.queue("jobs/")
+        with pytest.MonkeyPatch.context() as patch, pytest.raises(NotCommitted, match="nothing was done"):
+            patch.setattr(Waiter, "write", Mock(side_effect=OutcomeUnknown("no answer")))
+            jobs.put("job")
+        jobs.put("job")
+        assert len(jobs) == 1

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from replidict import Archive, DictFull, NotCommitted, Options, Quota, ReplicatedDict
-from tests.support.clusters import wait_until
+from tests.support.clusters import in_an_outage, wait_until
 from tests.support.two_programs import node_and_token
 
 PAGE = "x" * 1000
@@ -220,3 +220,10 @@ def test_a_restore_does_not_repeat_an_eviction(tmp_path, monkeypatch, caplog, si
     with ReplicatedDict(tmp_path / "new", timeout=60) as d:
         assert not d.quotas()[-1].evict and len(d) == 9 - 2 * pieces
         assert pieces or d.quotas() == before
+
+
+@pytest.mark.slow
+def test_a_quota_is_not_set_if_the_present_one_cannot_be_read(tmp_path):
+    """Without a majority, the caller learns that nothing has changed, and doesn't get the error of a read."""
+    with in_an_outage(tmp_path, "own", 0.05) as d, pytest.raises(NotCommitted, match="the quota was not set"):
+        d.set_quota("cache/", "1MiB")

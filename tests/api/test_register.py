@@ -10,9 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from replidict import ClosedError, DiskFull, EncodingError, LeaseLost, OutcomeUnknown, ReplicatedDict
+from replidict import ClosedError, DiskFull, EncodingError, LeaseLost, NotCommitted, OutcomeUnknown, ReplicatedDict
 from replidict.api.internals import core_of
 from replidict.fsm import commands as cmd
+from tests.support.aio import in_a_loop
 from tests.support.clusters import QUICK, free_addresses, open_member, standing_still, wait_until
 from tests.support.internals import copy_of
 
@@ -243,3 +244,20 @@ def test_a_forked_child_leaves_the_key_alone(d):
                 os._exit(status)
         assert os.waitpid(child, 0)[1] == 0
         assert d.get("key", linearizable=True) == 1
+
+
+@in_a_loop
+async def test_async_with_removes_the_key_at_the_end(d):
+    """The keys of a registration and of a lease exist only within their `async with` blocks."""
+    async with await d.aio.register("registered", 1, ttl=TTL), await d.aio.lease(TTL) as lease:
+        await d.aio.set("leased", 2, lease=lease)
+        assert await d.aio.snapshot() == {"registered": 1, "leased": 2}
+    assert await d.aio.snapshot() == {}
+
+
+def test_an_update_in_the_nodes_thread_is_refused(d):
+    """A callback in the node's thread can't wait for a write. The update fails at once, and the old value stays."""
+    with d.register("key", "old", ttl=TTL) as registration:
+        with pytest.raises(NotCommitted, match="this value was not registered"):
+            copy_of(d).call_and_wait(lambda: registration.update("new"))
+        assert d.get("key", linearizable=True) == "old"

@@ -6,11 +6,12 @@ import sys
 import threading
 import time
 import tracemalloc
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
-from replidict import Archive, HistoryLost, Options, ReplicatedDict, Reverted, StorageError
+from replidict import Archive, DiskFull, HistoryLost, Options, ReplicatedDict, Reverted, StorageError
 from replidict.api.archive import reverting
 from replidict.api.internals import core_of
 from replidict.calls.revert import Reverting, asking
@@ -359,3 +360,24 @@ def test_the_values_of_a_large_state_are_not_in_memory(tmp_path, monkeypatch, so
     with ReplicatedDict(tmp_path / "new", options=QUICK) as d:
         del d[3]
         assert d.revert(past) == (1, 0, 0) and dict(d) == past == values
+
+
+def test_a_revert_that_fails_halfway_says_so_and_can_be_repeated(tmp_path, now, monkeypatch):
+    """The error tells how many keys have been reverted, and a second revert does the rest."""
+    values = dict.fromkeys(range(4), "x" * 40_000)
+    write_part = Reverting._write_part
+
+    def write_only_one_part(*arguments):
+        if d:
+            raise DiskFull("no room")
+        return write_part(*arguments)
+
+    with ReplicatedDict(tmp_path / "d", options=replace(QUICK, max_value_bytes=65_536)) as d:
+        d.update(values)
+        past = now()
+        d.clear()
+        with monkeypatch.context() as patch, pytest.raises(DiskFull, match="1 of 4 keys were reverted before that"):
+            patch.setattr(Reverting, "_write_part", write_only_one_part)
+            d.revert(past)
+        assert d.revert(past) == Reverted(added=3, changed=0, deleted=0)
+        assert d == values

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import threading
 import time
+import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -742,3 +743,32 @@ def test_a_write_before_the_read_is_no_mistake(replidict_dict):
 
     d.transact(body, timeout=3600)  # in the last run, the nested call must not wait for the outer one's lock
     assert d["b"] == LOSSES + 1
+
+
+def test_a_key_that_is_set_twice_keeps_its_first_form(d):
+    """As in a `dict`, setting an equal key changes only the value, also if the second write has a ttl."""
+    with d.transaction() as t:
+        t[1] = "first"
+        t.set(1.0, "second", ttl=600)
+    assert [(type(key), value) for key, value in d.items() if key == 1] == [(int, "second")]
+    assert d.ttl(1) is not None
+
+
+def test_a_fenced_write_through_the_dict_is_named_as_the_cause_of_a_conflict(d):
+    """If the body reads a key through the transaction and writes it through the dict, the error says so, also if that
+    write has a fence."""
+
+    def body(t):
+        d.set("a", t["a"] + 1, fence=held)
+        t["b"] = "never"
+
+    conflict = pytest.raises(TransactionConflict, match="the transaction conflicts with itself")
+    with d.lock("lock") as held, warnings.catch_warnings(action="ignore"), conflict:
+        d.transact(body, attempts=1)
+    assert (d["a"], d["b"]) == (2, 2)
+
+
+def test_a_key_that_cannot_be_stored_has_no_revision(d):
+    """`set_if` with a revision stores nothing under such a key, as for any other absent key."""
+    assert d.set_if(object(), 1, revision=1) is None
+    assert d == {"a": 1, "b": 2}

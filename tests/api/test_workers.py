@@ -909,3 +909,17 @@ def test_a_worker_runs_until_its_token_is_revoked(tmp_path, start, copy):
                 node.revoke_token("worker")
                 wait_until(lambda: "stopped" in repr(worker), "the worker has ended")
             assert isinstance(worker.error, AccessDenied)
+
+
+def test_a_worker_that_cannot_start_its_threads_fails(d, monkeypatch):
+    """If the process may start no more threads, `work` raises that error instead of waiting forever."""
+    start_thread = threading.Thread.start
+
+    def start_unless_slot(thread):
+        if thread.name.startswith("worker ") and thread.name.endswith(" 2"):
+            raise RuntimeError("can't start new thread")
+        start_thread(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start_unless_slot)
+    with pytest.raises(RuntimeError, match="can't start new thread"):
+        d.queue("jobs/").work(print, concurrency=2)

@@ -533,3 +533,38 @@ def test_a_model_is_stored_whose_references_only_its_owner_resolves(d):
 
     d.sub("teams/", type=Team)["a"] = Team(players=[{}])
     assert d["teams/a"] == {"players": [{"team": None}]}
+
+
+class Tag(pydantic.BaseModel, frozen=True):
+    name: str
+
+
+def test_a_root_model_with_a_set_of_models_is_stored_as_its_content(d):
+    """pydantic alone can't dump such a set. It is stored as plain data, without a field `root`, and read back equal."""
+    kind = pydantic.RootModel[set[Tag]]
+    view = d.sub("v/", type=kind)
+    view["k"] = kind({Tag(name="a")})
+    assert view["k"] == kind({Tag(name="a")}) and d["v/k"] == [{"name": "a"}]
+
+
+def test_a_model_cannot_be_the_key_of_a_stored_dict(d):
+    """Its plain data is a dict, which can't be a key. The write is refused."""
+    with pytest.raises(EncodingError):
+        d.sub("v/", type=dict[Tag, int])["k"] = {Tag(name="a"): 1}
+    assert not d
+
+
+def test_constraints_are_never_skipped(d):
+    """pydantic would ignore `msgspec.Meta`. It is enforced even in a type that also has a model."""
+    view = d.sub("v/", type=tuple[Tag, Annotated[int, msgspec.Meta(gt=0)]])
+    view["k"] = (Tag(name="a"), 1)
+    with pytest.raises(EncodingError, match="Expected `int` >= 1"):
+        view["k"] = (Tag(name="a"), -1)
+    assert view["k"] == (Tag(name="a"), 1)
+
+
+def test_an_error_lists_only_the_first_wrong_items(d):
+    """A value with a thousand wrong items gives a short error, which counts the rest."""
+    d["v/k"] = [{}] * 1000
+    with pytest.raises(DecodingError, match=r"and 99\d more"):
+        d.sub("v/", type=list[Tag])["k"]

@@ -14,10 +14,19 @@ from functools import partial
 import pytest
 
 import replidict
-from replidict import ClosedError, ReplicatedDict, ReplidictError, SecurityError, StorageError
+from replidict import (
+    ClosedError,
+    HistoryLost,
+    NotCommitted,
+    ReplicatedDict,
+    ReplidictError,
+    SecurityError,
+    StorageError,
+)
 from replidict.addresses import split_address
 from replidict.client import way_back
-from replidict.client.connected_runner import link_of
+from replidict.client.connected_runner import ConnectedAdmin, link_of
+from replidict.client.rpc import UnreachableError
 from replidict.local_copy import leases
 from replidict.messages import copy_messages as msg
 from replidict.messages.client_messages import GetStatusRequest
@@ -25,7 +34,7 @@ from replidict.node.serving import log_feed
 from replidict.storage.recovery import survivors
 from replidict.transport import admission, process_connections, tcp_transport
 from replidict.transport.process_connections import ProcessConnection
-from replidict.version import Release
+from replidict.version import OLDEST, Release
 from tests.support.clusters import (
     QUICK,
     client_of,
@@ -475,3 +484,108 @@ def test_asyncio(tmp_path):
 
     with single_node(tmp_path / "n") as (_, address):
         asyncio.run(use(address))
+
+
+def test_a_host_name_is_looked_up(tmp_path):
+    """An address may have a name in place of an IP address."""
+    with single_node(tmp_path) as (node, address), connect(f"localhost:{split_address(address)[1]}") as d:
+        d["k"] = 1
+        assert node["k"] == 1
+
+
+def test_another_machine_is_not_called_without_credentials(monkeypatch):
+    """Without `secret=`, `tls=` or `insecure=True`, an address that is not on loopback is refused before any call."""
+    monkeypatch.setattr(process_connections, "dial", lambda target: pytest.fail(f"{target} was called"))
+    with pytest.raises(SecurityError, match=r"192\.0\.2\.1:7000 is not a loopback address"):
+        connect("192.0.2.1:7000")
+
+
+def test_a_backup_is_downloaded_again_if_the_connection_breaks(tmp_path, monkeypatch):
+    """The part that was downloaded is discarded, and the backup is complete."""
+    download_once = ConnectedAdmin._download_once
+
+    def break_halfway(admin, temporary, revision_seen):
+        monkeypatch.setattr(ConnectedAdmin, "_download_once", download_once)
+        temporary.write_bytes(b"the first half")
+        raise UnreachableError("the connection was lost")
+
+    monkeypatch.setattr(ConnectedAdmin, "_download_once", break_halfway)
+    with single_node(tmp_path / "n") as (_, address), connect(address) as d:
+        d["k"] = 1
+        d.backup(tmp_path / "backup")
+    ReplicatedDict.restore(tmp_path / "backup", tmp_path / "restored")
+    with ReplicatedDict(tmp_path / "restored", options=QUICK) as restored:
+        assert restored == {"k": 1}
+
+
+def test_administration_without_a_node_changes_nothing(tmp_path):
+    """If no node can be reached, a backup leaves no file, and a change of the members is known not to be made."""
+    with single_node(tmp_path / "n") as (node, address), connect(address) as d:
+        d["k"] = 1
+        node.close()
+        wait_until(lambda: not link_of(copy_of(d)).accepted, "the connection has ended")
+        runner_of(d).cluster._timeout = 0.05
+        with pytest.raises(ReplidictError, match="no backup was made"):
+            d.backup(tmp_path / "backup")
+        with pytest.raises(NotCommitted, match="the request was not sent"):
+            d.remove_peer(address, timeout=0.05)
+    assert os.listdir(tmp_path) == ["n"]
+
+
+def test_administration_in_the_dicts_own_thread_is_refused(tmp_path):
+    """A callback in that thread would wait for itself. It gets an error at once."""
+    with single_node(tmp_path / "n") as (_, address), connect(address) as d:
+        for call, text in [
+            (d.members, "the request was not sent"),
+            (partial(d.backup, tmp_path / "backup"), "no backup was made"),
+            (partial(connect, address), "no connection was made"),
+        ]:
+            with pytest.raises(ReplidictError, match=text):
+                copy_of(d).call_and_wait(call)
+
+
+@pytest.mark.parametrize("copy", [True, False])
+def test_a_write_above_the_clusters_feature_level_is_refused(tmp_path, copy):
+    """A connected process learns the level from its node. It refuses at once what the cluster can't apply."""
+    options = replace(QUICK, max_feature_level=OLDEST.level)
+    with single_node(tmp_path, options=options) as (_, address), connect(address, copy=copy) as d:
+        d["k"] = 1
+        with pytest.raises(NotCommitted, match="feature level"):
+            d.set_quota("cache/", "1MiB", evict=True)
+        assert not d.quotas()
+
+
+@pytest.mark.parametrize("copy", [True, False])
+def test_what_an_older_node_cannot_answer_is_not_asked(tmp_path, copy):
+    """The caller is told which release the node runs, and the connection stays usable."""
+    with single_node(tmp_path) as (_, address), connect(address, copy=copy) as d:
+        d["k"] = 1
+        link_of(copy_of(d)).node_level = OLDEST.level
+        ask = runner_of(d).cluster.programs if copy else d.usage
+        with pytest.raises(ReplidictError, match=f"runs replidict {OLDEST.version}.*can't answer this"):
+            ask()
+        assert d.increment("k") == 2
+
+
+def test_a_dict_without_a_copy_sends_no_write_whose_read_has_failed(tmp_path):
+    """A write that needs a read first fails with `NotCommitted`, so the caller knows that it may repeat it."""
+    with single_node(tmp_path) as (node, address), connect(address, copy=False) as d:
+        jobs = d.queue("jobs/")
+        d["k"] = 1
+        with standing_still(node), pytest.raises(NotCommitted, match="this write was not sent"):
+            jobs.put("job", timeout=0.05)
+        assert d.snapshot(linearizable=True) == {"k": 1}
+
+
+@pytest.mark.parametrize("resync", [False, True])
+def test_a_watch_without_a_copy_learns_that_the_history_is_lost(tmp_path, resync):
+    """If the node no longer has the changes after `after`, the watch says so, or with `resync` begins with a
+    snapshot."""
+    options = replace(QUICK, history_entries=5, log_retain=5)
+    with single_node(tmp_path, options=options) as (node, address):
+        for number in range(20):
+            node["k"] = number
+        with connect(address, copy=False) as d:
+            d.barrier()
+            with nullcontext() if resync else pytest.raises(HistoryLost), d.watch(after=1, resync=resync) as watch:
+                assert watch.next(LONG).kind == "snapshot"

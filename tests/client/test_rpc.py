@@ -27,7 +27,7 @@ from replidict import (
     SecurityError,
 )
 from replidict.client import rpc as client_module
-from replidict.client.rpc import Client, UnreachableError
+from replidict.client.rpc import Client, UnreachableError, first_current
 from replidict.fsm.values.codec import decode, encode, encode_key
 from replidict.local_copy.calls import rounded
 from replidict.messages import client_messages as msg
@@ -41,6 +41,7 @@ from replidict.transport import admission, host_lookup
 from replidict.transport.framing import frame
 from replidict.version import THIS
 from tests.support.clusters import (
+    QUICK,
     Dict,
     client_of,
     cluster,
@@ -470,3 +471,27 @@ def test_a_connection_lost_in_the_middle(tmp_path: Path) -> None:
             write.result(30)
         with pytest.raises(UnreachableError, match=r"no answer from .*: the connection was lost"):
             read.result(30)
+
+
+def test_a_write_that_could_not_be_sent_has_no_effect(tmp_path: Path) -> None:
+    """If the connection breaks while a write is being sent, the caller is told that it may safely repeat it."""
+    with cluster(tmp_path, 1, options=QUICK) as (node,), client_of(node) as client:
+        client._socket.shutdown(socket.SHUT_WR)
+        client._check_connected = Mock()  # the connection breaks after this check
+        with pytest.raises(NotCommitted, match="bytes were being sent"):
+            client.request(msg.SetRequest, encode_key("k"), encode(1))
+        assert client.lost and not node
+
+
+@pytest.mark.slow
+def test_the_first_node_that_answers_is_used_if_none_is_current(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In an outage, a command still gets a node to read from. A name that can't be looked up is skipped."""
+    monkeypatch.setattr(Client, "is_current", lambda client, seconds: False)
+    monkeypatch.setattr(client_module, "look_up", Mock(side_effect=ReplidictError("no such name")))
+    with cluster(tmp_path, 2, options=QUICK) as nodes:
+        addresses = [str(node.status().address) for node in nodes]
+        security = security_for(addresses[0], None, None, False)
+        with first_current(["gone.invalid:1", *addresses], security, 60) as client:
+            assert client.address == addresses[0]

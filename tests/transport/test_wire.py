@@ -487,3 +487,24 @@ def test_reasons_of_a_peer_are_fit_for_a_log() -> None:
     caller = End(HIGH, PLAIN, called=LOW)
     caller.receive(frame(peer_messages.encode(Refused("x", "y" * 301))))
     assert caller.code == "protocol"
+
+
+@pytest.mark.parametrize(
+    ("state", "text"),
+    [
+        (SessionState.AWAIT_HELLO, "is not a replidict node"),
+        (SessionState.AWAIT_PROOF, "something other than its proof"),
+        (SessionState.AWAIT_PING, "did not send the ping"),
+    ],
+)
+def test_no_step_of_the_handshake_can_be_replaced(state: SessionState, text: str) -> None:
+    """A frame that is valid, but belongs to another step, ends the handshake before the connection is open."""
+    caller = End(HIGH, PLAIN, called=LOW)
+    called = End(LOW, PLAIN)
+    hello = caller.take()
+    proof = frame(msgspec.msgpack.encode(Proof(b"")))
+    earlier_steps = {SessionState.AWAIT_HELLO: b"", SessionState.AWAIT_PROOF: hello}.get(state, hello + proof)
+    called.receive(earlier_steps)
+    assert called.session.state is state
+    called.receive(hello if state is SessionState.AWAIT_PROOF else proof)
+    assert called.code == "protocol" and text in called.error.text and not called.opened

@@ -147,3 +147,15 @@ def test_a_node_in_a_program_gives_way(tmp_path):
             assert command.increment("n") == 3
             command.close()
             taken_over(tmp_path).close()  # opens the directory as `replidict serve` does
+
+
+def test_a_caller_that_gives_no_proof_is_disconnected(tmp_path):
+    """The node drops a caller that hangs up in the middle of its proof, and at its own end those that are still silent.
+    Other programs are served meanwhile."""
+    with open_shared(tmp_path) as d, connect_without_key(tmp_path) as silent, connect_without_key(tmp_path) as leaving:
+        leaving.sendall(b"half")
+        leaving.shutdown(socket.SHUT_WR)
+        assert is_disconnected(leaving)
+        assert d.increment("n") == 1
+        d.close()
+        assert is_disconnected(silent)
