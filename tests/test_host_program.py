@@ -79,7 +79,7 @@ secret = "s" * 32
 USES = {
     "alone": "use(ReplicatedDict(folder, timeout=120))",
     "member": "use(member('node', addresses[0], secret=secret, archive=f'{folder}/archive'))",
-    "member with TLS and a URL": "use(member('node', addresses[0], tls=TLS(**tls), archive=f'file://{folder}/archive'))",
+    "member with TLS and a URL": "use(member('node', addresses[0], tls=TLS(**tls), archive='memory://archive'))",
     "shared": "use(ReplicatedDict(folder, share=True, timeout=120))",
     "connected": """
 with member('node', addresses[0], secret=secret) as node:

@@ -148,9 +148,9 @@ OWN_THREADS = "replidict "
 """Prefix of the names of this package's threads."""
 
 STACK_BYTES = (8 * 1024 + 64) * 1024
-"""The stack size of this package's threads, in bytes. It overrides a smaller `threading.stack_size`, because SQLite,
-OpenSSL and tracebacks need more than the minimum. Unused parts of a stack take no memory. No program is likely to
-choose this very size, so it can be told from the program's own."""
+"""The stack size of this package's threads, in bytes. It overrides the program's `threading.stack_size`, because
+SQLite, OpenSSL and tracebacks need more than the minimum. Unused parts of a stack take no memory. No program is likely
+to choose this very size, so it can be told from the program's own."""
 
 _FIRST_STEPS = 0.1
 """How long to wait for a new thread to start running after `Thread.start` was interrupted, in seconds."""
@@ -230,26 +230,21 @@ def _unless_daemon(previous_hook: Callable[[Any], object], failure: threading.Ex
         previous_hook(failure)
 
 
-def _has_begun_anyway(thread: threading.Thread) -> bool:
-    """Wait up to `_FIRST_STEPS` seconds for a thread whose `Thread.start` was interrupted by an exception. Returns
-    whether the thread has begun to run."""
-    deadline = clock() + _FIRST_STEPS
-    while thread.ident is None and clock() < deadline:
-        time.sleep(0.001)
-    return thread.ident is not None
-
-
 # `threading.stack_size` applies to the whole process, and starts may overlap. So they share one stack of the sizes that
 # they have replaced. The program's size is at its bottom, and is restored by whichever start ends last.
 _replaced_sizes: list[int] = []
 
 
 def _override_stack_size() -> None:
-    """Give new threads at least `STACK_BYTES`, until `_restore_stack_size` is called."""
+    """Give new threads `STACK_BYTES`, until `_restore_stack_size` is called."""
     # This is `_replaced_sizes.append(threading.stack_size(STACK_BYTES))` as one call into C.
     _replaced_sizes.extend(map(threading.stack_size, [STACK_BYTES]))
-    if max(_replaced_sizes, default=0) > STACK_BYTES:
-        _restore_stack_size()  # the program may start a thread meanwhile, which would overflow a smaller stack
+
+
+def _program_needs_more_stack() -> bool:
+    """Whether the size that `_override_stack_size` has replaced is larger than ours."""
+    sizes = filter(None, _replaced_sizes)  # eventlet's `stack_size` may return None
+    return max(sizes, default=0) > STACK_BYTES
 
 
 def _restore_stack_size() -> None:
@@ -257,7 +252,7 @@ def _restore_stack_size() -> None:
     popped = map(call, [_replaced_sizes.pop])
     try:
         [size] = map(threading.stack_size, popped)  # pops a size and sets it, in one call into C
-    except IndexError:  # the size has already been restored, or was never changed
+    except IndexError:  # the start was interrupted before it had changed the size
         reraise_signal()
         return
     if size != STACK_BYTES:
@@ -280,6 +275,7 @@ class OwnThread:
         self._target = target
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._to_start = deque([self._thread])  # emptied by the caller that starts the thread
+        self._has_run = False
         self._over = Latch()
 
     def start(self) -> None:
@@ -293,8 +289,10 @@ class OwnThread:
             claimed.extend(map(call, [self._to_start.pop]))
             try:
                 _override_stack_size()
-                if in_node_thread():
-                    _thread.start_new_thread(self._run, ())  # `Thread.start` takes locks, which could deadlock
+                # `Thread.start` takes locks, which could deadlock a node's thread. It also waits for the new thread,
+                # and a thread that the program started meanwhile would get our size, and might overflow its stack.
+                if in_node_thread() or _program_needs_more_stack():
+                    _thread.start_new_thread(self._run, ())
                     vars(self._thread).pop("_target", None)  # breaks a reference cycle, as `Thread.run` would
                 else:
                     claimed[0].start()
@@ -304,9 +302,19 @@ class OwnThread:
             return  # it has already been started
         except BaseException as error:  # including one raised by a signal handler
             has_failed = isinstance(error, RuntimeError) and not from_signal(error)
-            if claimed and (has_failed or not _has_begun_anyway(claimed[0])):
+            if claimed and (has_failed or not self._has_begun_anyway()):
                 self._to_start.extend(claimed)  # so that a later call can start it
             raise
+
+    def _has_begun_anyway(self) -> bool:
+        """Wait up to `_FIRST_STEPS` seconds for a thread whose start was interrupted by an exception. Returns whether
+        the thread has begun to run."""
+        deadline = clock() + _FIRST_STEPS
+        while self._thread.ident is None and not self._has_run:  # `ident` is set only by `Thread.start`
+            if clock() >= deadline:
+                return False
+            time.sleep(0.001)
+        return True
 
     @property
     def begun(self) -> bool:
@@ -314,6 +322,7 @@ class OwnThread:
         return not self._to_start
 
     def _run(self) -> None:
+        self._has_run = True
         leave_signals_to_others()
         ident = get_ident()
         _names[ident] = self._thread.name

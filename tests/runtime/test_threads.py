@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import os
 import threading
 from itertools import permutations
@@ -37,7 +38,7 @@ class HeldStart:
         self._own._thread.start = self._create_later
         self._starter = threading.Thread(target=self._own.start)
         self._starter.start()
-        self._is_held.wait()
+        assert self._is_held.wait(60)
 
     def _create_later(self):
         self._is_held.set()
@@ -61,13 +62,39 @@ def test_overlapping_starts(order):
     assert stack_size() == PROGRAMS_SIZE
 
 
-def test_a_larger_size_stays_in_force_during_a_start():
-    """A thread that the program starts at that moment gets the stack that it needs."""
+def test_a_larger_size_is_back_at_once(monkeypatch):
+    """The start doesn't wait for its thread, so a thread that the program starts next gets the stack that it needs. Our
+    own thread still gets our size, because the address space may be limited."""
     threading.stack_size(2 * STACK_BYTES)
-    start = HeldStart()
-    meanwhile = stack_size()
-    start.finish()
-    assert meanwhile == stack_size() == 2 * STACK_BYTES
+    sizes = []
+    monkeypatch.setattr(_thread, "start_new_thread", lambda run, arguments: sizes.append(stack_size()))
+    OwnThread(print, "never runs").start()
+    assert (sizes, stack_size()) == ([STACK_BYTES], 2 * STACK_BYTES)
+
+
+def test_an_interrupted_start_does_not_run_its_thread_twice(monkeypatch):
+    """That also holds for the way of starting that a larger size needs."""
+
+    def run_and_interrupt(run, arguments):
+        run()
+        raise KeyboardInterrupt
+
+    threading.stack_size(2 * STACK_BYTES)
+    runs = []
+    own = OwnThread(lambda: runs.append(1), "interrupted")
+    monkeypatch.setattr(_thread, "start_new_thread", run_and_interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        own.start()
+    assert own.begun and runs == [1] and stack_size() == 2 * STACK_BYTES
+
+
+def test_starts_overlap_under_eventlet(monkeypatch):
+    """eventlet's `stack_size` returns None unless the size grows."""
+    monkeypatch.setattr(threading, "stack_size", lambda size=None: None)
+    starts = [HeldStart(), HeldStart()]
+    for start in starts:
+        start.finish()
+    assert all(hasattr(start, "size") for start in starts)
 
 
 @pytest.mark.parametrize("later_starts", [0, 1])

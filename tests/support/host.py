@@ -6,6 +6,7 @@ as a file, because importing the tests' other helpers would import replidict too
 
 from __future__ import annotations
 
+import asyncio  # noqa: F401 -- it breaks if `standard_library` imports `_asyncio` first
 import atexit
 import copyreg
 import csv
@@ -83,6 +84,7 @@ def settings() -> dict[str, object]:
         "standard streams": (sys.stdin, sys.stdout, sys.stderr),
         "garbage collector": (gc.isenabled(), gc.get_threshold(), gc.get_freeze_count(), gc.callbacks.copy()),
         "atexit functions": atexit._ncallbacks(),
+        "table of the unpickler": id(pickle._Unpickler.dispatch),
         "faulthandler": faulthandler.is_enabled(),
         "umask": umask,
         "working directory": os.getcwd(),
