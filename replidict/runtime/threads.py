@@ -8,7 +8,7 @@ import threading
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from operator import call
 from queue import Empty, SimpleQueue
@@ -230,6 +230,15 @@ def _unless_daemon(previous_hook: Callable[[Any], object], failure: threading.Ex
         previous_hook(failure)
 
 
+def _has_begun_anyway(thread: threading.Thread) -> bool:
+    """Wait up to `_FIRST_STEPS` seconds for a thread whose `Thread.start` was interrupted by an exception. Returns
+    whether the thread has begun to run."""
+    deadline = clock() + _FIRST_STEPS
+    while thread.ident is None and clock() < deadline:
+        time.sleep(0.001)
+    return thread.ident is not None
+
+
 # `threading.stack_size` applies to the whole process, and starts may overlap. So they share one stack of the sizes that
 # they have replaced. The program's size is at its bottom, and is restored by whichever start ends last.
 _replaced_sizes: list[int] = []
@@ -241,22 +250,36 @@ def _override_stack_size() -> None:
     _replaced_sizes.extend(map(threading.stack_size, [STACK_BYTES]))
 
 
-def _program_needs_more_stack() -> bool:
-    """Whether the size that `_override_stack_size` has replaced is larger than ours."""
-    sizes = filter(None, _replaced_sizes)  # eventlet's `stack_size` may return None
-    return max(sizes, default=0) > STACK_BYTES
-
-
 def _restore_stack_size() -> None:
     """Undo one call of `_override_stack_size`, unless the program has chosen another size meanwhile."""
     popped = map(call, [_replaced_sizes.pop])
     try:
         [size] = map(threading.stack_size, popped)  # pops a size and sets it, in one call into C
-    except IndexError:  # the start was interrupted before it had changed the size
+    except IndexError:  # the size has already been restored, or was never changed
         reraise_signal()
         return
     if size != STACK_BYTES:
         threading.stack_size(size)
+
+
+def _restore_larger_size_early(thread: threading.Thread) -> None:
+    """If the program needs a larger stack than ours, make `thread.start` restore its size before it waits.
+
+    `Thread.start` creates the thread, and then waits for it on the private event `_started`. The program is likely to
+    run just then, and a thread that it started would get our size, and might overflow its stack.
+    """
+    sizes = filter(None, _replaced_sizes)  # eventlet's `stack_size` may return None
+    if max(sizes, default=0) <= STACK_BYTES:
+        return
+    started: Any = getattr(thread, "_started", None)
+
+    def restore_and_wait() -> object:
+        _restore_stack_size()
+        del started.wait
+        return started.wait()
+
+    with suppress(AttributeError):  # gevent's event can't be changed, but its greenlets ignore the size anyway
+        started.wait = restore_and_wait
 
 
 def _restore_stack_size_in_child() -> None:
@@ -275,7 +298,6 @@ class OwnThread:
         self._target = target
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._to_start = deque([self._thread])  # emptied by the caller that starts the thread
-        self._has_run = False
         self._over = Latch()
 
     def start(self) -> None:
@@ -289,12 +311,11 @@ class OwnThread:
             claimed.extend(map(call, [self._to_start.pop]))
             try:
                 _override_stack_size()
-                # `Thread.start` takes locks, which could deadlock a node's thread. It also waits for the new thread,
-                # and a thread that the program started meanwhile would get our size, and might overflow its stack.
-                if in_node_thread() or _program_needs_more_stack():
-                    _thread.start_new_thread(self._run, ())
+                if in_node_thread():
+                    _thread.start_new_thread(self._run, ())  # `Thread.start` takes locks, which could deadlock
                     vars(self._thread).pop("_target", None)  # breaks a reference cycle, as `Thread.run` would
                 else:
+                    _restore_larger_size_early(claimed[0])
                     claimed[0].start()
             finally:
                 _restore_stack_size()
@@ -302,19 +323,9 @@ class OwnThread:
             return  # it has already been started
         except BaseException as error:  # including one raised by a signal handler
             has_failed = isinstance(error, RuntimeError) and not from_signal(error)
-            if claimed and (has_failed or not self._has_begun_anyway()):
+            if claimed and (has_failed or not _has_begun_anyway(claimed[0])):
                 self._to_start.extend(claimed)  # so that a later call can start it
             raise
-
-    def _has_begun_anyway(self) -> bool:
-        """Wait up to `_FIRST_STEPS` seconds for a thread whose start was interrupted by an exception. Returns whether
-        the thread has begun to run."""
-        deadline = clock() + _FIRST_STEPS
-        while self._thread.ident is None and not self._has_run:  # `ident` is set only by `Thread.start`
-            if clock() >= deadline:
-                return False
-            time.sleep(0.001)
-        return True
 
     @property
     def begun(self) -> bool:
@@ -322,7 +333,6 @@ class OwnThread:
         return not self._to_start
 
     def _run(self) -> None:
-        self._has_run = True
         leave_signals_to_others()
         ident = get_ident()
         _names[ident] = self._thread.name

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import _thread
 import os
 import threading
 from itertools import permutations
@@ -62,30 +61,26 @@ def test_overlapping_starts(order):
     assert stack_size() == PROGRAMS_SIZE
 
 
-def test_a_larger_size_is_back_at_once(monkeypatch):
-    """The start doesn't wait for its thread, so a thread that the program starts next gets the stack that it needs. Our
-    own thread still gets our size, because the address space may be limited."""
-    threading.stack_size(2 * STACK_BYTES)
+def test_a_larger_size_is_back_before_the_start_waits():
+    """So a thread that the program starts meanwhile gets the stack that it needs. Our own thread still gets our size,
+    because the address space may be limited."""
     sizes = []
-    monkeypatch.setattr(_thread, "start_new_thread", lambda run, arguments: sizes.append(stack_size()))
-    OwnThread(print, "never runs").start()
-    assert (sizes, stack_size()) == ([STACK_BYTES], 2 * STACK_BYTES)
 
+    class Started(threading.Event):
+        def is_set(self):  # `Thread.start` asks this before it creates the thread
+            sizes.append(stack_size())
+            return super().is_set()
 
-def test_an_interrupted_start_does_not_run_its_thread_twice(monkeypatch):
-    """That also holds for the way of starting that a larger size needs."""
-
-    def run_and_interrupt(run, arguments):
-        run()
-        raise KeyboardInterrupt
+        def wait(self):
+            sizes.append(stack_size())
+            return super().wait()
 
     threading.stack_size(2 * STACK_BYTES)
-    runs = []
-    own = OwnThread(lambda: runs.append(1), "interrupted")
-    monkeypatch.setattr(_thread, "start_new_thread", run_and_interrupt)
-    with pytest.raises(KeyboardInterrupt):
-        own.start()
-    assert own.begun and runs == [1] and stack_size() == 2 * STACK_BYTES
+    own = OwnThread(lambda: None, "short")
+    own._thread._started = Started()
+    own.start()
+    assert (sizes, stack_size()) == ([STACK_BYTES, 2 * STACK_BYTES], 2 * STACK_BYTES)
+    own.join()
 
 
 def test_starts_overlap_under_eventlet(monkeypatch):
