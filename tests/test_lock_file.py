@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import tomllib
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 
@@ -91,7 +92,7 @@ def installations_despite_ctrl_c(command, folder, environment=None):
             os.killpg(process.pid, signal.SIGINT)
             assert process.wait(30) != 0
         finally:
-            if process.poll() is None:
+            with suppress(ProcessLookupError, PermissionError):  # the stand-ins never end by themselves
                 os.killpg(process.pid, signal.SIGKILL)
     return calls.read_text().splitlines()[1:]
 

@@ -379,13 +379,15 @@ async def test_many_changes_do_not_starve_other_tasks(d):
     """Other tasks get a turn while a plain callback is given a large snapshot. `async with` closes the listener."""
     d.set_many(dict.fromkeys(range(200), 0))
     seen = []
+    seen_by_another = []
     async with await d.aio.on_change(seen.append, snapshot=True) as listener:
         while not seen:
             await asyncio.sleep(0)
         assert len(seen) < 200
         assert await listener.catch_up() and len(seen) == 200
-    d["later"] = 1
-    await d.aio.barrier()
+    async with await d.aio.on_change(seen_by_another.append) as another:
+        await d.aio.set("later", 1)
+        assert await another.catch_up() and len(seen_by_another) == 1
     assert len(seen) == 200
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import socket
 import subprocess
 import sys
 from importlib.metadata import version
@@ -186,15 +187,20 @@ def test_an_error_that_names_the_flags_itself_is_kept() -> None:
 @pytest.mark.parametrize(
     ("arguments", "advice"),
     [
-        (["status", "--node", "replidict:///data?connect=127.0.0.1:1"], "either a directory or connect=, not both"),
-        (["inspect", "replidict://?connect=127.0.0.1:1"], "needs a URL with a directory"),
-        (["status", "--node", "127.0.0.1:1", "--token-file", "missing"], "--token-file: can't read the token"),
+        (["status", "--node", "replidict:///data?connect={node}"], "either a directory or connect=, not both"),
+        (["inspect", "replidict://?connect={node}"], "needs a URL with a directory"),
+        (["status", "--node", "{node}", "--token-file", "missing"], "--token-file: can't read the token"),
     ],
     ids=["a directory and connect", "connect for files", "no token file"],
 )
 def test_a_way_to_a_node_that_cannot_work_is_refused(tmp_path, monkeypatch, arguments, advice):
     """The command says what is wrong before it connects or creates anything."""
     monkeypatch.chdir(tmp_path)
-    done = CliRunner().invoke(main, arguments)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        node = f"127.0.0.1:{listener.getsockname()[1]}"
+        done = CliRunner().invoke(main, [argument.format(node=node) for argument in arguments])
+        listener.setblocking(False)
+        with pytest.raises(BlockingIOError):  # nobody has called
+            listener.accept()
     assert done.exit_code != 0 and advice in done.stderr
     assert not list(tmp_path.iterdir())
