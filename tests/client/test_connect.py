@@ -1,15 +1,18 @@
 """`connect` over real sockets. The simulator shows failover in detail, and the tests of the API run on it, too."""
 
 import asyncio
+import errno
 import os
 import random
 import shutil
 import socket
 import sys
+import threading
 import time
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,21 +21,23 @@ from replidict import (
     ClosedError,
     HistoryLost,
     NotCommitted,
+    OutcomeUnknown,
     ReplicatedDict,
     ReplidictError,
     SecurityError,
     StorageError,
 )
 from replidict.addresses import split_address
-from replidict.client import way_back
+from replidict.client import remote_reads, way_back
 from replidict.client.connected_runner import ConnectedAdmin, link_of
-from replidict.client.rpc import UnreachableError
+from replidict.client.rpc import Client, UnreachableError
 from replidict.local_copy import leases
 from replidict.messages import copy_messages as msg
 from replidict.messages.client_messages import GetStatusRequest
 from replidict.node.serving import log_feed
 from replidict.storage.recovery import survivors
 from replidict.transport import admission, process_connections, tcp_transport
+from replidict.transport.host_lookup import numeric
 from replidict.transport.process_connections import ProcessConnection
 from replidict.version import OLDEST, Release
 from tests.support.clusters import (
@@ -486,20 +491,30 @@ def test_asyncio(tmp_path):
         asyncio.run(use(address))
 
 
-def test_a_host_name_is_looked_up(tmp_path):
-    """An address may have a name in place of an IP address."""
-    with single_node(tmp_path) as (node, address), connect(f"localhost:{split_address(address)[1]}") as d:
-        d["k"] = 1
+@pytest.mark.slow
+def test_a_host_name_is_looked_up(tmp_path, monkeypatch):
+    """An address may have a name in place of an IP address. `localhost` would not show that: it needs no lookup."""
+    with single_node(tmp_path, secret=SECRET) as (node, address):
+        host, port = split_address(address)
+        look_up = Mock(return_value=numeric(host, port))
+        monkeypatch.setattr(process_connections, "look_up", look_up)
+        with connect(f"node.invalid:{port}", secret=SECRET) as d:
+            d["k"] = 1
         assert node["k"] == 1
+        look_up.assert_called_with("node.invalid", port)
 
 
 def test_another_machine_is_not_called_without_credentials(monkeypatch):
     """Without `secret=`, `tls=` or `insecure=True`, an address that is not on loopback is refused before any call."""
-    monkeypatch.setattr(process_connections, "dial", lambda target: pytest.fail(f"{target} was called"))
+    call = Mock(side_effect=ConnectionRefusedError)
+    monkeypatch.setattr(socket.socket, "connect", call)
+    monkeypatch.setattr(socket.socket, "connect_ex", call)
     with pytest.raises(SecurityError, match=r"192\.0\.2\.1:7000 is not a loopback address"):
         connect("192.0.2.1:7000")
+    call.assert_not_called()
 
 
+@pytest.mark.slow
 def test_a_backup_is_downloaded_again_if_the_connection_breaks(tmp_path, monkeypatch):
     """The part that was downloaded is discarded, and the backup is complete."""
     download_once = ConnectedAdmin._download_once
@@ -518,6 +533,7 @@ def test_a_backup_is_downloaded_again_if_the_connection_breaks(tmp_path, monkeyp
         assert restored == {"k": 1}
 
 
+@pytest.mark.slow
 def test_administration_without_a_node_changes_nothing(tmp_path):
     """If no node can be reached, a backup leaves no file, and a change of the members is known not to be made."""
     with single_node(tmp_path / "n") as (node, address), connect(address) as d:
@@ -589,3 +605,80 @@ def test_a_watch_without_a_copy_learns_that_the_history_is_lost(tmp_path, resync
             d.barrier()
             with nullcontext() if resync else pytest.raises(HistoryLost), d.watch(after=1, resync=resync) as watch:
                 assert watch.next(LONG).kind == "snapshot"
+
+
+@pytest.mark.slow
+def test_a_backup_has_what_its_caller_has_seen(tmp_path, monkeypatch):
+    """If the node sends a state that is older than this process's copy, the backup is downloaded again."""
+    download_backup = Client.download_backup
+
+    def download_the_old_one(client, temporary, progress):
+        monkeypatch.setattr(Client, "download_backup", download_backup)
+        shutil.copy(tmp_path / "old", temporary)
+
+    with single_node(tmp_path / "n") as (_, address), connect(address) as d:
+        d["k"] = "old"
+        d.backup(tmp_path / "old")
+        d["k"] = "new"
+        monkeypatch.setattr(Client, "download_backup", download_the_old_one)
+        d.backup(tmp_path / "backup")
+    ReplicatedDict.restore(tmp_path / "backup", tmp_path / "restored")
+    with ReplicatedDict(tmp_path / "restored", options=QUICK) as restored:
+        assert restored == {"k": "new"}
+
+
+@pytest.mark.slow
+def test_a_change_of_the_members_that_gets_no_answer_may_be_made(tmp_path):
+    """The request was sent, so the caller must not be told that nothing has changed."""
+    with single_node(tmp_path) as (node, address), connect(address) as d:
+        d["k"] = 1
+        with standing_still(node), pytest.raises(OutcomeUnknown, match=r"Call members\(\) to find out"):
+            d.remove_peer(address, timeout=0.05)
+
+
+@pytest.mark.slow
+def test_a_dict_without_a_copy_remembers_only_the_latest_values(tmp_path, monkeypatch):
+    """Its memory doesn't grow with the number of keys that it has read."""
+    monkeypatch.setattr(remote_reads, "RECENT_ROWS", 10)
+    with single_node(tmp_path) as (node, address), connect(address, copy=False) as d:
+        node.update(dict.fromkeys(range(15), "value"))
+        assert [d[key] for key in range(15)] == ["value"] * 15
+        assert len(copy_of(d).reads.recent) == 10
+
+
+@pytest.mark.slow
+def test_a_call_that_fails_at_once_is_repeated(tmp_path, monkeypatch):
+    """If the system refuses to begin a connection, as it does while the network is down, the process tries again."""
+    dial = process_connections.dial
+
+    def fail_once(target):
+        monkeypatch.setattr(process_connections, "dial", dial)
+        raise OSError(errno.ENETUNREACH, "Network is unreachable")
+
+    monkeypatch.setattr(process_connections, "dial", fail_once)
+    with single_node(tmp_path) as (node, address), connect(address) as d:
+        d["k"] = 1
+        assert node["k"] == 1 and process_connections.dial is dial
+
+
+def test_a_reader_without_a_copy_learns_that_its_stream_was_destroyed(tmp_path):
+    """It gets `HistoryLost`, instead of waiting for a number that the stream will never reach."""
+    with single_node(tmp_path) as (node, address), connect(address, copy=False) as d:
+        node.stream("log/").append("entry")
+        with d.stream("log/").follow(after=0) as entries:
+            assert entries.next(LONG) == (1, "entry")
+            node.stream("log/").destroy()
+            with pytest.raises(HistoryLost):
+                entries.next(LONG)
+
+
+@pytest.mark.slow
+def test_a_process_that_can_start_no_thread_gets_an_error(tmp_path, monkeypatch):
+    """The error is one of the package's own, and gives the reason."""
+    with single_node(tmp_path) as (node, address):
+        node["k"] = 1
+        with monkeypatch.context() as patch, pytest.raises(ReplidictError, match="no thread can be started: too many"):
+            patch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("too many")))
+            with connect(address) as d:
+                d["k"] = 2
+        assert node["k"] == 1

@@ -5,20 +5,22 @@ from __future__ import annotations
 from contextlib import ExitStack
 from dataclasses import replace
 from math import inf
+from unittest.mock import Mock
 
 import pytest
 
-from replidict import AccessDenied, EncodingError, Options, ReplicatedDict, ReplidictError, StorageError
+from replidict import AccessDenied, EncodingError, Options, ReplicatedDict, ReplidictError, SecurityError, StorageError
 from replidict.client.rpc import Client
 from replidict.security import Security, security_for
 from replidict.testing.cluster import free_addresses
 from replidict.token_keys import Token, new_token, parse_token
+from replidict.transport import certificate
 from replidict.transport.framing import frame
 from replidict.transport.process_connections import TcpDialer
 from tests.support.clusters import QUICK, wait_until, wire_of
 from tests.support.internals import copy_of
 from tests.support.link import HIGH, LOW, End, assert_refused, exchange_bytes
-from tests.support.wire import MODES, security_arguments
+from tests.support.wire import MODES, SECRET, security_arguments
 from tests.support.wire_nets import MAX_FRAME, a_net, addresses
 
 TEXT = new_token()
@@ -324,3 +326,14 @@ def test_a_write_that_is_too_large_for_the_node_fails(tmp_path):
         with pytest.raises(EncodingError, match="more than the node accepts"):
             d["k"] = bytes(3_000_000)
         d["k"] = 1
+
+
+@pytest.mark.parametrize(
+    ("error", "advice"), [(ImportError("no module"), "install `cryptography`"), (OSError("read-only"), "set TMPDIR")]
+)
+@pytest.mark.slow
+def test_a_node_that_cannot_encrypt_says_why(tmp_path, monkeypatch, error, advice):
+    """A node with a secret doesn't start without the certificate with which it encrypts. The error has advice."""
+    monkeypatch.setattr(certificate, "_issue", Mock(side_effect=error))
+    with pytest.raises(SecurityError, match=advice):
+        ReplicatedDict(tmp_path, address=free_addresses(1)[0], secret=SECRET)

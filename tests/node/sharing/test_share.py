@@ -43,7 +43,7 @@ from replidict.node.backups import Backups
 from replidict.node.serving import attached_processes
 from replidict.node.serving.log_feed import LogFeed
 from replidict.storage.backup import Backup
-from replidict.transport import unix
+from replidict.transport import loopback, unix
 from replidict.transport.framing import frame
 from tests.support.clusters import Dict, free_addresses, set_timeout, wait_until
 from tests.support.concurrency import in_child, run_script
@@ -572,3 +572,12 @@ def test_half_an_answer_is_ignored() -> None:
         theirs.sendall(frame(b"x" * 1000)[:300])
         theirs.shutdown(socket.SHUT_WR)
         assert unix.ask(ours, b"question", 60) == b""
+
+
+@pytest.mark.skipif(loopback.IS_USED, reason="needs Unix sockets")
+def test_a_node_of_another_user_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whoever listens in the directory would get this program's writes. Another user's process is sent nothing."""
+    with open_attachable(tmp_path):
+        monkeypatch.setattr(unix, "peer_of", lambda sock: (os.geteuid() + 1, None))
+        with pytest.raises(StorageError, match="belongs to another user"):
+            unix.call(tmp_path)
