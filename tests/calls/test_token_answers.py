@@ -95,3 +95,15 @@ def test_other_locks_and_queues_are_hidden_and_so_are_the_numbers_of_leases(d):
         assert [(row.job.request, row.job.lease) for row in ask(q.Jobs("c/jobs/", None, 0, None)).rows] == [(1, 0)]
         assert list(ask(q.CountJobs(b"", nested=True)).job_counts) == ["c/jobs/"]
         assert not ask(q.CountJobs(b"b/", nested=True)).job_counts
+
+
+def test_a_token_cannot_have_any_number_of_ranges_checked():
+    """Each range that a transaction has read costs the node a search, so their number is limited."""
+
+    def check(count):
+        expected = q.Expected([], ranges=[(cmd.KeyRange(b"c/"), 0, 0)] * count)
+        token_answers.check_query(ACCESS, q.Find([], expected))
+
+    check(token_answers.RANGES_MAX)
+    with pytest.raises(ValueError, match="a transaction may read at most"):
+        check(token_answers.RANGES_MAX + 1)

@@ -549,7 +549,7 @@ def test_a_root_model_with_a_set_of_models_is_stored_as_its_content(d):
 
 def test_a_model_cannot_be_the_key_of_a_stored_dict(d):
     """Its plain data is a dict, which can't be a key. The write is refused."""
-    with pytest.raises(EncodingError):
+    with pytest.raises(EncodingError, match="can't be stored as the key of a dict"):
         d.sub("v/", type=dict[Tag, int])["k"] = {Tag(name="a"): 1}
     assert not d
 
@@ -568,3 +568,47 @@ def test_an_error_lists_only_the_first_wrong_items(d):
     d["v/k"] = [{}] * 1000
     with pytest.raises(DecodingError, match=r"and 99\d more"):
         d.sub("v/", type=list[Tag])["k"]
+
+
+def test_a_field_that_pydantic_would_ignore_is_not_lost(d):
+    """pydantic doesn't read a field with `init=False`, so a value that has set one is refused."""
+
+    @pydantic.dataclasses.dataclass
+    class Visits:
+        count: int = field(default=0, init=False)
+
+    view = d.sub("v/", type=Visits)
+    view["k"] = Visits()
+    with pytest.raises(EncodingError, match="init=False would lose its value"):
+        view["k"] = changed(Visits(), count=5)
+    assert view["k"].count == 0
+
+
+def test_an_alias_may_be_the_name_of_another_field(d):
+    """Each field is read back with its own value."""
+
+    class Renamed(pydantic.BaseModel):
+        title: str = pydantic.Field(alias="name")
+        name: str = pydantic.Field(alias="author")
+
+    view = d.sub("v/", type=Renamed)
+    view["k"] = Renamed(name="Emma", author="Austen")
+    assert (view["k"].title, view["k"].name) == ("Emma", "Austen")
+
+
+def test_a_tuple_can_be_the_key_of_a_stored_dict(d):
+    """It doesn't become a list, also in a value that pydantic converts."""
+    view = d.sub("v/", type=dict[tuple[int, int], set[Tag]])
+    view["k"] = {(1, 2): {Tag(name="a")}}
+    assert view["k"] == {(1, 2): {Tag(name="a")}}
+
+
+def test_an_old_pydantic_is_named_as_the_cause(d, monkeypatch):
+    """The view is refused, and the error says which version is needed."""
+
+    class Unseen(pydantic.BaseModel):
+        name: str
+
+    monkeypatch.setattr(pydantic, "VERSION", "2.10.6")
+    with pytest.raises(TypeError, match=r"pydantic 2\.11 or later is needed, but 2\.10\.6 is installed"):
+        d.sub("v/", type=Unseen)
