@@ -8,6 +8,7 @@ import subprocess
 import sys
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import make_dataclass
 from pathlib import Path
 
@@ -212,3 +213,16 @@ def test_printing_an_object_shows_its_name_and_state(d):
 def test_an_empty_queue_or_stream_is_true(d):
     """`if queue:` and `queue or default` test for None, as with `queue.Queue`, although there is a `len`."""
     assert d.queue("jobs/") and d.stream("log/")
+
+
+def test_an_object_of_another_event_loop_says_so(d):
+    """A watch that is kept from one `asyncio.run` to the next raises an error, instead of waiting forever."""
+
+    async def begin():
+        watch = d.aio.watch("k")
+        assert await watch.next(0.001) is None
+        return watch
+
+    watch = asyncio.run(begin())
+    with closing(watch), pytest.raises(RuntimeError, match="belongs to another event loop"):
+        asyncio.run(watch.next(60))

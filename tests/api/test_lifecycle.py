@@ -49,6 +49,7 @@ from replidict.runtime import nonblocking
 from replidict.runtime.logging_thread import LogWriter
 from replidict.storage.store import Store
 from replidict.transport import dialing
+from tests.support.aio import in_a_loop
 from tests.support.clusters import (
     KINDS,
     QUICK,
@@ -949,3 +950,18 @@ def test_no_thread_outlives_close(open_dict: Opener, monkeypatch: pytest.MonkeyP
     with open_dict() as d:
         d["a"] = 1
     assert set(threading.enumerate()) <= before
+
+
+@in_a_loop
+async def test_coroutines_learn_that_the_node_has_stopped(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The callback of `d.aio.on_stop` gets the error. A later `run_as_leader` raises it, instead of waiting forever."""
+    reported = queue.SimpleQueue()
+    d.aio.on_stop(reported.put)
+    await d.aio.set("k", 1)
+    monkeypatch.setattr(copy_of(d).store, "commit", Mock(side_effect=StorageError("the disk is gone")))
+    with pytest.raises(StorageError):
+        await d.aio.set("k", 2)
+    error = await asyncio.to_thread(reported.get, timeout=60)
+    assert isinstance(error, StorageError) and "the disk is gone" in str(error)
+    with pytest.raises(StorageError, match="the disk is gone"):
+        d.aio.run_as_leader("work", asyncio.sleep)

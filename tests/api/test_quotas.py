@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from replidict import Archive, DictFull, NotCommitted, Options, Quota, ReplicatedDict
+from replidict import Archive, DictFull, NotCommitted, Options, Quota, ReadTimeout, ReplicatedDict
+from replidict.calls import quotas
 from tests.support.clusters import in_an_outage, wait_until
 from tests.support.two_programs import node_and_token
 
@@ -227,3 +228,19 @@ def test_a_quota_is_not_set_if_the_present_one_cannot_be_read(tmp_path):
     """Without a majority, the caller learns that nothing has changed, and doesn't get the error of a read."""
     with in_an_outage(tmp_path, "own", 0.05) as d, pytest.raises(NotCommitted, match="the quota was not set"):
         d.set_quota("cache/", "1MiB")
+
+
+def test_a_quota_that_is_set_is_not_reported_as_failed(d, monkeypatch):
+    """After the write, `set_quota` reads the quotas only to give advice. The call succeeds even if that fails."""
+    listed = quotas.listed
+
+    def fail_once_it_is_set(*arguments, **named):
+        found = yield from listed(*arguments, **named)
+        if found:
+            raise ReadTimeout("no answer")
+        return found
+
+    with monkeypatch.context() as patch:
+        patch.setattr(quotas, "listed", fail_once_it_is_set)
+        d.set_quota("cache/", "1MiB", evict=True)
+    assert [quota.prefix for quota in d.quotas()] == ["cache/"]

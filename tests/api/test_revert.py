@@ -11,9 +11,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from replidict import Archive, DiskFull, HistoryLost, Options, ReplicatedDict, Reverted, StorageError
+from replidict import Archive, DiskFull, HistoryLost, Options, ReadTimeout, ReplicatedDict, Reverted, StorageError
 from replidict.api.archive import reverting
 from replidict.api.internals import core_of
+from replidict.calls import quotas
 from replidict.calls.revert import Reverting, asking
 from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.options import NO_NETWORK
@@ -381,3 +382,27 @@ def test_a_revert_that_fails_halfway_says_so_and_can_be_repeated(tmp_path, now, 
             d.revert(past)
         assert d.revert(past) == Reverted(added=3, changed=0, deleted=0)
         assert d == values
+
+
+def test_printing_a_past_state_shows_its_revision_and_contents(d, now):
+    """In a REPL, the user sees what a revert would bring back."""
+    revision = d.set("k", 1)
+    d["k"] = 2
+    assert repr(now(revision)) == f"<Past at revision {revision}: {{'k': 1}}>"
+
+
+def test_a_revert_succeeds_if_its_evictions_cannot_be_counted(d, now, monkeypatch, caplog):
+    """All keys are written by then, so a failure of that last read is only logged."""
+    d.set_quota("cache/", "1MiB", evict=True)
+    past = now(d.set("cache/k", 1))
+    del d["cache/k"]
+    listed = quotas.listed
+
+    def fail_after_the_revert(*arguments, **named):
+        if "cache/k" in d:
+            raise ReadTimeout("no answer")
+        return listed(*arguments, **named)
+
+    monkeypatch.setattr(quotas, "listed", fail_after_the_revert)
+    assert d.revert(past) == Reverted(added=1, changed=0, deleted=0)
+    assert "can't tell whether a quota has evicted keys during the revert: no answer" in caplog.text

@@ -26,7 +26,8 @@ from replidict.api.scheduling import loop
 from replidict.api.scheduling.listing import is_hidden
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.testing import Cluster, fail_next, simulate
-from tests.support.clusters import QUICK, cluster, wait_until
+from tests.support.aio import in_a_loop, until
+from tests.support.clusters import QUICK, alone, cluster, wait_until
 from tests.support.schedules import MINUTE, START, jobs_in, minute_of
 from tests.support.wire import SECRET
 
@@ -436,3 +437,38 @@ def test_a_forked_child_does_not_inherit_a_schedule(d, clock):
         assert os.waitpid(child, 0)[1] == 0
         clock.minute = 1
         wait_for_jobs(d, 1)
+
+
+def test_a_clock_that_was_ahead_gets_a_warning(d, clock, caplog):
+    """If a job was put for a time far in the future, the log says so once the clock is corrected. Jobs are put again
+    without waiting for that time."""
+    with schedule_every_minute(d) as schedule:
+        wait_until(lambda: schedule.next_run is not None, "the schedule has begun")
+        clock.minute = 10_000
+        wait_for_jobs(d, 10_000)
+    assert repr(schedule) == "<Schedule 'tick', closed>"
+    clock.minute = 1
+    with schedule_every_minute(d):
+        wait_for_jobs(d, 10_000, 1)
+    assert "a clock is or was wrong" in caplog.text
+
+
+@in_a_loop
+async def test_async_with_ends_the_schedule(d, clock):
+    """Jobs are put within the block, and the schedule is closed at its end."""
+    async with await d.aio.queue("q/").schedule("tick", minute_of, every=60) as schedule:
+        await until(lambda: schedule.next_run is not None, "the schedule has begun")
+        clock.minute = 1
+        await until(lambda: jobs_in(d) == [1], "the job is put")
+    assert schedule.next_run is None
+
+
+def test_a_typed_view_without_a_copy_counts_no_schedules(tmp_path):
+    """`len` leaves out the record of a schedule, with no queue, with one and with several."""
+    with alone(tmp_path / "n", "connected-none", options=QUICK, timeout=60) as d:
+        view = d.sub("q/", type=int)
+        assert len(view) == 0
+        for count, prefix in enumerate(["q/a/", "q/b/"], 1):
+            d.queue(prefix).put(1)
+            d.queue(prefix).schedule("tick", 1, every=60).close()
+            assert len(view) == count < len(d.sub("q/"))

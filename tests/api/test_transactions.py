@@ -31,6 +31,7 @@ from replidict import (
     Transaction,
     TransactionConflict,
 )
+from replidict.api.for_adapters import BlindWrite
 from replidict.api.transact import LOSSES
 from replidict.calls.read_set import ReadSet
 from replidict.fsm.access.rights import lock_of
@@ -772,3 +773,54 @@ def test_a_key_that_cannot_be_stored_has_no_revision(d):
     """`set_if` with a revision stores nothing under such a key, as for any other absent key."""
     assert d.set_if(object(), 1, revision=1) is None
     assert d == {"a": 1, "b": 2}
+
+
+@pytest.mark.further_cases_exhaustive
+def test_a_write_in_a_nested_body_is_named_as_the_cause_of_a_conflict(d):
+    """The outer transaction notices that an inner one has changed what it has read, and says so."""
+
+    def outer(t):
+        t["b"] = t["a"]
+        d.transact(lambda inner: d.increment("a"))
+
+    conflict = pytest.raises(TransactionConflict, match="the transaction conflicts with itself")
+    with warnings.catch_warnings(action="ignore"), conflict:
+        d.transact(outer, attempts=1)
+    assert (d["a"], d["b"]) == (2, 2)
+
+
+@pytest.mark.further_cases_exhaustive
+def test_pairs_in_place_of_keys_are_explained_in_a_sub_dict(d):
+    """`delete_many(items())` raises the error that says what to write, and removes nothing."""
+    d["p/k"] = 1
+    with d.transaction() as t, pytest.raises(TypeError, match="is a key with its value"):
+        t.sub("p/").delete_many([("k", 1)])
+    assert d["p/k"] == 1
+
+
+@pytest.mark.further_cases_exhaustive
+def test_a_final_conflict_admits_the_writes_that_went_around_the_transaction(d):
+    """If an earlier attempt has written through the dict, the error doesn't claim that nothing was written."""
+    runs = []
+
+    def body(t):
+        t["b"] = t["a"]
+        runs.append(t)
+        if len(runs) == 1:
+            d.increment("a")
+        else:
+            write_concurrently(lambda: d.increment("a"))
+
+    conflict = pytest.raises(TransactionConflict, match="only the body's writes to the dict itself were made")
+    with warnings.catch_warnings(action="ignore"), conflict:
+        d.transact(body, attempts=2)
+    assert (d["a"], d["b"]) == (3, 2)
+
+
+@pytest.mark.further_cases_exhaustive
+def test_a_blind_write_with_a_damaged_counter_stores_nothing(d):
+    """Celery counts the parts of a chord like this. The error names the key, and is not mistaken for a conflict."""
+    d["count"] = "text"
+    with pytest.raises(TypeError, match="'count' should be a counter"):
+        BlindWrite(values={"part": (1, None)}, increments={"count": 1}).commit(d)
+    assert "part" not in d

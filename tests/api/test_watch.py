@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import signal
 import threading
@@ -13,9 +14,20 @@ from typing import Any
 
 import pytest
 
-from replidict import Change, ClosedError, EncodingError, Event, HistoryLost, Options, ReplicatedDict, Watch
+from replidict import (
+    Change,
+    ClosedError,
+    EncodingError,
+    Event,
+    HistoryLost,
+    Options,
+    ReadTimeout,
+    ReplicatedDict,
+    Watch,
+)
+from replidict.api.for_adapters import announce
 from replidict.api.watch import ANY
-from tests.support.clusters import Dict, wait_until
+from tests.support.clusters import QUICK, Dict, free_addresses, set_timeout, wait_until
 from tests.support.concurrency import in_child, raised_by
 
 TIMEOUT = 60.0  # seconds
@@ -394,3 +406,35 @@ def test_a_snapshot_counts_once_it_is_returned(tmp_path: Path) -> None:
                 assert watch.revision == before
                 next(watch)
                 assert watch.revision == 25
+
+
+@pytest.mark.slow
+def test_a_new_member_does_not_hand_out_its_empty_copy(tmp_path: Path) -> None:
+    """Until a new member has the cluster's data, snapshots and `usage` wait, instead of showing an empty dict."""
+    old_address, new_address = free_addresses(2)
+    found = []
+    with (
+        ReplicatedDict(tmp_path / "old", address=old_address, options=QUICK, timeout=TIMEOUT) as old,
+        ReplicatedDict(tmp_path / "new", address=new_address, discover=found.copy, options=QUICK) as new,
+    ):
+        old["k"] = 1
+        set_timeout(new, 0.05)
+        assert "k" not in new  # from now on, plain reads use the empty copy
+        with new.watch(snapshot=True) as watch:
+            assert watch.next(0.05) is None
+            for whole_dict in (new.usage, lambda: asyncio.run(new.aio.snapshot())):
+                with pytest.raises(ReadTimeout):
+                    whole_dict()
+            set_timeout(new, TIMEOUT)
+            found += [old_address, new_address]
+            change = watch.next(TIMEOUT)
+            assert change.kind == "snapshot" and apply_changes({}, [change]) == {"k": 1}
+
+
+@pytest.mark.further_cases_exhaustive
+def test_an_announcement_that_does_not_wait_reaches_the_watches(d: Dict) -> None:
+    """Celery's events are sent like this. A watch gets the value, and the dict doesn't keep it."""
+    with d.watch("news") as watch:
+        announce(d, "news", "event", wait=False)
+        assert watch.next(TIMEOUT).events[0].value == "event"
+    assert d.get("news", linearizable=True) is None

@@ -525,6 +525,30 @@ async def test_the_time_limit_cancels_a_task(when):
         assert ["time_limit" in job.error for job in d.queue("jobs/").scan()] == [True] * (when != "done")
 
 
+@in_a_loop
+async def test_a_task_that_ignores_its_cancellation_is_reported(caplog, monkeypatch):
+    """If an async handler goes on after its time limit, the log says why, and the worker is unhealthy until it ends."""
+    monkeypatch.setattr("replidict.api.workers.STUCK_AFTER", 0.01)
+    begun = asyncio.Event()
+    may_end = asyncio.Event()
+
+    async def handle(job):
+        begun.set()
+        with suppress(asyncio.CancelledError):
+            await asyncio.Future()
+        await may_end.wait()
+
+    with Cluster(1, timeout=600) as cluster:
+        put(d := cluster[0], 1)
+        async with d.aio.queue("jobs/", ttl=900, time_limit=100, max_attempts=1).worker(handle) as worker:
+            await begun.wait()
+            cluster.clock.advance(101)
+            await until(lambda: isinstance(worker.error, TimeoutError), "the worker is unhealthy")
+            assert "has caught the CancelledError" in caplog.text
+            may_end.set()
+            await until(lambda: worker.error is None, "the worker is healthy again")
+
+
 def test_a_worker_is_unhealthy_while_all_its_threads_are_stuck(caplog, monkeypatch):
     """If a handler runs past its time limit, the log shows where its thread is stuck. While all threads are stuck,
     `worker.error` is a `TimeoutError`. Once they continue, the worker takes jobs again, and the error is gone."""
