@@ -8,7 +8,7 @@ import threading
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from operator import call
 from queue import Empty, SimpleQueue
@@ -20,7 +20,7 @@ from replidict.options import Seconds, as_seconds
 from replidict.runtime import operating_system
 from replidict.runtime.fork_hooks import in_forked_child, leave_signals_to_others
 from replidict.runtime.operating_system import clock as clock
-from replidict.signals import from_signal, reraise_signal
+from replidict.signals import from_signal, ignoring, reraise_signal
 
 
 class _QuietLock:
@@ -250,11 +250,15 @@ def _override_stack_size() -> None:
     _replaced_sizes.extend(map(threading.stack_size, [STACK_BYTES]))
 
 
-def _restore_stack_size() -> None:
-    """Undo one call of `_override_stack_size`, unless the program has chosen another size meanwhile."""
-    popped = map(call, [_replaced_sizes.pop])
+def _restore_stack_size(to_undo: list[Callable[[], int]]) -> None:
+    """Undo one call of `_override_stack_size`, unless the program has chosen another size meanwhile.
+
+    `to_undo` begins as `[_replaced_sizes.pop]`. This empties it, so that a second call can't undo another start.
+    """
+    popped = map(call, map(call, [to_undo.pop]))
     try:
-        [size] = map(threading.stack_size, popped)  # pops a size and sets it, in one call into C
+        # This is `size = threading.stack_size(to_undo.pop()())` as one call into C.
+        [size] = map(threading.stack_size, popped)
     except IndexError:  # the size has already been restored, or was never changed
         reraise_signal()
         return
@@ -262,7 +266,7 @@ def _restore_stack_size() -> None:
         threading.stack_size(size)
 
 
-def _restore_larger_size_early(thread: threading.Thread) -> None:
+def _restore_larger_size_early(thread: threading.Thread, to_undo: list[Callable[[], int]]) -> None:
     """If the program needs a larger stack than ours, make `thread.start` restore its size before it waits.
 
     `Thread.start` creates the thread, and then waits for it on the private event `_started`. The program is likely to
@@ -274,18 +278,18 @@ def _restore_larger_size_early(thread: threading.Thread) -> None:
     started: Any = getattr(thread, "_started", None)
 
     def restore_and_wait() -> object:
-        _restore_stack_size()
+        _restore_stack_size(to_undo)
         del started.wait
         return started.wait()
 
-    with suppress(AttributeError):  # gevent's event can't be changed, but its greenlets ignore the size anyway
+    with ignoring(AttributeError):  # gevent's event can't be changed, but its greenlets ignore the size anyway
         started.wait = restore_and_wait
 
 
 def _restore_stack_size_in_child() -> None:
     """Undo the starts that other threads were making during a fork."""
     while _replaced_sizes:
-        _restore_stack_size()
+        _restore_stack_size([_replaced_sizes.pop])
 
 
 in_forked_child(_restore_stack_size_in_child)
@@ -306,6 +310,7 @@ class OwnThread:
         if not self._to_start:
             return
         claimed: deque[threading.Thread] = deque()
+        to_undo: list[Callable[[], int]] = [_replaced_sizes.pop]
         try:
             # This is `claimed.append(self._to_start.pop())` as one call into C, which no signal can interrupt.
             claimed.extend(map(call, [self._to_start.pop]))
@@ -315,10 +320,10 @@ class OwnThread:
                     _thread.start_new_thread(self._run, ())  # `Thread.start` takes locks, which could deadlock
                     vars(self._thread).pop("_target", None)  # breaks a reference cycle, as `Thread.run` would
                 else:
-                    _restore_larger_size_early(claimed[0])
+                    _restore_larger_size_early(claimed[0], to_undo)
                     claimed[0].start()
             finally:
-                _restore_stack_size()
+                _restore_stack_size(to_undo)
         except IndexError:
             return  # it has already been started
         except BaseException as error:  # including one raised by a signal handler

@@ -83,6 +83,19 @@ def test_a_larger_size_is_back_before_the_start_waits():
     own.join()
 
 
+def test_a_start_restores_a_larger_size_only_once(monkeypatch):
+    """Otherwise, its end would undo a start that has begun meanwhile, whose thread would get the program's size."""
+    threading.stack_size(2 * STACK_BYTES)
+    later = []
+    own = OwnThread(lambda: None, "first")
+    create = own._thread.start
+    monkeypatch.setattr(own._thread, "start", lambda: create() or later.append(HeldStart()))
+    own.start()
+    later[0].finish()
+    own.join()
+    assert (later[0].size, stack_size()) == (STACK_BYTES, 2 * STACK_BYTES)
+
+
 def test_starts_overlap_under_eventlet(monkeypatch):
     """eventlet's `stack_size` returns None unless the size grows."""
     monkeypatch.setattr(threading, "stack_size", lambda size=None: None)

@@ -329,7 +329,8 @@ def test_a_write_that_is_too_large_for_the_node_fails(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("error", "advice"), [(ImportError("no module"), "install `cryptography`"), (OSError("read-only"), "set TMPDIR")]
+    ("error", "advice"),
+    [(ModuleNotFoundError("no module"), "install `cryptography`"), (OSError("read-only"), "set TMPDIR")],
 )
 @pytest.mark.slow
 def test_a_node_that_cannot_encrypt_says_why(tmp_path, monkeypatch, error, advice):
