@@ -74,21 +74,20 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
         """
         self._dict: dict[K, V] = d
         self._core = core
-        self._options = options
+        self._linearizable, self._max_staleness, self._timeout = options
         self._plain: dict[K, V] = d
         """Reads after this node has caught up. If it has to ask the node, it waits for the view's timeout."""
         self._asking: dict[K, V] | None = None
         """Reads a key that `copy=` leaves out. The node catches up before it answers, which saves a round trip."""
         if dict_for is not None:
-            _, _, timeout = options
-            self._plain = dict_for(core.view(core.keyspace_with(timeout=timeout), core.codec))
+            self._plain = dict_for(core.view(core.keyspace_with(timeout=self._timeout), core.codec))
             self._asking = dict_for(core.view(core.keyspace_with(*options), core.codec))
 
     # -- reading ----------------------------------------------------------------------------------------------------
 
     def _caught_up(self) -> dict[K, V]:
         """Catch up, and return the dict to read."""
-        if (wait := self._core.wait_before_read(*self._options)) is not None:
+        if (wait := self._core.wait_before_read(self._linearizable, self._max_staleness, self._timeout)) is not None:
             self._core.run(wait)
         return self._plain
 
@@ -177,8 +176,7 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
 
     @override
     def __repr__(self) -> str:
-        linearizable, max_staleness, _ = self._options
-        level = "linearizable=True" if linearizable else f"max_staleness={max_staleness!r}"
+        level = "linearizable=True" if self._linearizable else f"max_staleness={self._max_staleness!r}"
         return f"<{type(self).__name__} with {level} of {self._dict!r}>"
 
     # -- writing ----------------------------------------------------------------------------------------------------
