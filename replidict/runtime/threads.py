@@ -20,7 +20,8 @@ from replidict.options import Seconds, as_seconds
 from replidict.runtime import operating_system
 from replidict.runtime.fork_hooks import in_forked_child, leave_signals_to_others
 from replidict.runtime.operating_system import clock as clock
-from replidict.signals import from_signal, ignoring, reraise_signal
+from replidict.runtime.stack_size import StackSize
+from replidict.signals import from_signal, reraise_signal
 
 
 class _QuietLock:
@@ -147,11 +148,6 @@ class SetOnce(threading.Event):
 OWN_THREADS = "replidict "
 """Prefix of the names of this package's threads."""
 
-STACK_BYTES = (8 * 1024 + 64) * 1024
-"""The stack size of this package's threads, in bytes. It overrides the program's `threading.stack_size`, because
-SQLite, OpenSSL and tracebacks need more than the minimum. Unused parts of a stack take no memory. No program is likely
-to choose this very size, so it can be told from the program's own."""
-
 _FIRST_STEPS = 0.1
 """How long to wait for a new thread to start running after `Thread.start` was interrupted, in seconds."""
 
@@ -239,62 +235,6 @@ def _has_begun_anyway(thread: threading.Thread) -> bool:
     return thread.ident is not None
 
 
-# `threading.stack_size` applies to the whole process, and starts may overlap. So they share one stack of the sizes that
-# they have replaced. The program's size is at its bottom, and is restored by whichever start ends last.
-_replaced_sizes: list[int] = []
-
-
-def _override_stack_size() -> None:
-    """Give new threads `STACK_BYTES`, until `_restore_stack_size` is called."""
-    # This is `_replaced_sizes.append(threading.stack_size(STACK_BYTES))` as one call into C.
-    _replaced_sizes.extend(map(threading.stack_size, [STACK_BYTES]))
-
-
-def _restore_stack_size(to_undo: list[Callable[[], int]]) -> None:
-    """Undo one call of `_override_stack_size`, unless the program has chosen another size meanwhile.
-
-    `to_undo` begins as `[_replaced_sizes.pop]`. This empties it, so that a second call can't undo another start.
-    """
-    popped = map(call, map(call, [to_undo.pop]))
-    try:
-        # This is `size = threading.stack_size(to_undo.pop()())` as one call into C.
-        [size] = map(threading.stack_size, popped)
-    except IndexError:  # the size has already been restored, or was never changed
-        reraise_signal()
-        return
-    if size != STACK_BYTES:
-        threading.stack_size(size)
-
-
-def _restore_larger_size_early(thread: threading.Thread, to_undo: list[Callable[[], int]]) -> None:
-    """If the program needs a larger stack than ours, make `thread.start` restore its size before it waits.
-
-    `Thread.start` creates the thread, and then waits for it on the private event `_started`. The program is likely to
-    run just then, and a thread that it started would get our size, and might overflow its stack.
-    """
-    sizes = filter(None, _replaced_sizes)  # eventlet's `stack_size` may return None
-    if max(sizes, default=0) <= STACK_BYTES:
-        return
-    started: Any = getattr(thread, "_started", None)
-
-    def restore_and_wait() -> object:
-        _restore_stack_size(to_undo)
-        del started.wait
-        return started.wait()
-
-    with ignoring(AttributeError):  # gevent's event can't be changed, but its greenlets ignore the size anyway
-        started.wait = restore_and_wait
-
-
-def _restore_stack_size_in_child() -> None:
-    """Undo the starts that other threads were making during a fork."""
-    while _replaced_sizes:
-        _restore_stack_size([_replaced_sizes.pop])
-
-
-in_forked_child(_restore_stack_size_in_child)
-
-
 class OwnThread:
     """One thread of this package."""
 
@@ -310,20 +250,20 @@ class OwnThread:
         if not self._to_start:
             return
         claimed: deque[threading.Thread] = deque()
-        to_undo: list[Callable[[], int]] = [_replaced_sizes.pop]
+        stack_size = StackSize()
         try:
             # This is `claimed.append(self._to_start.pop())` as one call into C, which no signal can interrupt.
             claimed.extend(map(call, [self._to_start.pop]))
             try:
-                _override_stack_size()
+                stack_size.override()
                 if in_node_thread():
                     _thread.start_new_thread(self._run, ())  # `Thread.start` takes locks, which could deadlock
                     vars(self._thread).pop("_target", None)  # breaks a reference cycle, as `Thread.run` would
                 else:
-                    _restore_larger_size_early(claimed[0], to_undo)
+                    stack_size.restore_early_if_larger(claimed[0])
                     claimed[0].start()
             finally:
-                _restore_stack_size(to_undo)
+                stack_size.restore()
         except IndexError:
             return  # it has already been started
         except BaseException as error:  # including one raised by a signal handler

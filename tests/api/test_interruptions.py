@@ -170,7 +170,7 @@ def test_a_finalizer_at_any_line_of_the_nodes_thread(tmp_path: Path, kind: str, 
     program = """
 import sys, threading, replidict
 seen, locks, leases, errors = set(), [], [], []
-names = ("local_copy/leases.py", "local_copy/locks.py", "replidict/runtime/threads.py", "api/locks.py")
+names = ("local_copy/leases.py", "local_copy/locks.py", "replidict/runtime/threads.py", "stack_size.py", "api/locks.py")
 def trace(frame, event, _):
     if not frame.f_code.co_filename.endswith(names):
         return trace

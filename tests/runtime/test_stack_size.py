@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import _thread
 import os
 import threading
 from itertools import permutations
 
 import pytest
 
-from replidict.runtime.threads import STACK_BYTES, OwnThread
+from replidict.runtime.stack_size import STACK_BYTES
+from replidict.runtime.threads import OwnThread
 
 PROGRAMS_SIZE = 1024 * 1024
 
@@ -96,13 +98,21 @@ def test_a_start_restores_a_larger_size_only_once(monkeypatch):
     assert (later[0].size, stack_size()) == (STACK_BYTES, 2 * STACK_BYTES)
 
 
-def test_starts_overlap_under_eventlet(monkeypatch):
-    """eventlet's `stack_size` returns None unless the size grows."""
-    monkeypatch.setattr(threading, "stack_size", lambda size=None: None)
-    starts = [HeldStart(), HeldStart()]
-    for start in starts:
-        start.finish()
-    assert all(hasattr(start, "size") for start in starts)
+def test_the_size_is_left_alone_under_eventlet(monkeypatch):
+    """eventlet replaces these two functions. Its `stack_size` resets the real size, which the threads of its pool may
+    need."""
+    real_stack_size = threading.stack_size
+
+    def green_stack_size(size):
+        real_stack_size()
+
+    own = OwnThread(lambda: None, "green")
+    with monkeypatch.context() as patch:
+        patch.setattr(_thread, "get_ident", lambda: threading.get_ident())
+        patch.setattr(threading, "stack_size", green_stack_size)
+        own.start()
+    own.join()
+    assert stack_size() == PROGRAMS_SIZE
 
 
 @pytest.mark.parametrize("later_starts", [0, 1])
