@@ -391,19 +391,38 @@ def test_a_number_is_converted_before_it_is_incremented(d):
     assert (prices["a"], prices.increment("b"), d["count"]) == (Decimal("2.5"), Decimal("2.5"), 1)
 
 
+class Json:
+    decode = staticmethod(json.loads)
+
+    def encode(self, value):
+        return b"not JSON" if value == "damaged" else json.dumps(value).encode()
+
+
 def test_a_custom_codec_gets_plain_data(tmp_path):
-    class Json:
-        decode = staticmethod(json.loads)
-
-        def encode(self, value):
-            return json.dumps(value).encode()
-
     with ReplicatedDict(tmp_path / "d", codec=Json(), options=QUICK, timeout=60.0) as d:
         view = d.sub("v/", type=dict[int, tuple[User, Point]])
         value = {1: (ANN, Point(1))}
         view["k"] = value
         assert d["v/k"] == {"1": [{"name": "Ann", "role": "admin"}, {"x": 1, "y": 0}]}
         assert view.compare_and_set("k", value, value) and view.pop("k") == value
+
+
+@pytest.mark.parametrize("keep_unknown", [None, True, False])
+def test_a_value_that_a_custom_codec_cannot_decode_can_be_overwritten(tmp_path, keep_unknown):
+    """That is the way to repair it, with or without a type."""
+    with ReplicatedDict(tmp_path / "d", codec=Json(), options=QUICK, timeout=60.0) as d:
+        view = d.sub("v/", type=Point, keep_unknown=keep_unknown)
+        for write in (
+            lambda revision: view.set("k", Point(1)),
+            lambda revision: view.update(k=Point(1)),
+            lambda revision: view.replace("k", Point(1), revision=revision),
+            lambda revision: view.transact(lambda t: t.set("k", Point(1))),
+        ):
+            revision = d.set("v/k", "damaged")
+            with pytest.raises(DecodingError):
+                view["k"]
+            write(revision)
+            assert view["k"] == Point(1)
 
 
 @pytest.mark.slow
