@@ -1,5 +1,14 @@
 """A dict that survives the loss of the machine it runs on.
 
+Start with `ReplicatedDict`, a `MutableMapping` that keeps its data in a directory, and on the peers that you name:
+
+    from replidict import ReplicatedDict
+
+    with ReplicatedDict("data") as d:
+        d["greeting"] = "hello"
+
+`help(ReplicatedDict)` shows how to add peers, and lists its methods.
+
 PYTEST_DONT_REWRITE: without this marker, pytest warns if the module was imported before pytest started.
 """
 

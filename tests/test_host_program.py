@@ -147,6 +147,12 @@ def test_pytest_starts_after_the_import(tmp_path):
     assert "1 passed" in run_pytest(tmp_path, f"import {modules}")
 
 
+def test_the_marker_for_pytest_is_not_the_help_of_the_package():
+    """`help(replidict)` first says where to start."""
+    text = output_of("-c", "import replidict; print(replidict.__doc__)")
+    assert "ReplicatedDict(" in text.partition("PYTEST_DONT_REWRITE")[0]
+
+
 def test_pytest_does_not_rewrite_the_package(tmp_path):
     """pytest rewrites the assertions of a user's tests, but not those of the package, which would take seconds."""
     (tmp_path / "conftest.py").write_text("import replidict")
