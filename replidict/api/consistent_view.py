@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import (
     Callable,
     Collection,
@@ -22,6 +23,9 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 from typing_extensions import override
 
 from replidict.api.core import ABSENT, D, DictCore, K, T, Unpicklable, V
+from replidict.calls.lost_changes import check_read, note_update
+from replidict.messages.effects import Row
+from replidict.messages.queries import Find
 from replidict.options import Seconds
 
 if TYPE_CHECKING:
@@ -36,9 +40,10 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
 
     It has the methods of `dict`, apart from `fromkeys`. For `scan`, locks and the rest, use the `ReplicatedDict`.
 
-    Each read catches up once, and then reads as the dict does, or raises `ReadTimeout`. So an iteration sees one
-    snapshot, and the result of `keys`, `values` or `items` catches up whenever it is used. `dict(view)` reads the
-    values one by one, and catches up for each of them: use `view.copy()` instead. `repr` never waits.
+    Each read catches up, and then reads as the dict does, or raises `ReadTimeout`. So an iteration sees one snapshot,
+    and the result of `keys`, `values` or `items` catches up whenever it is used. `list(view)` catches up twice, because
+    it also asks for the length. `dict(view)` reads the values one by one, and catches up for each of them: use
+    `view.copy()` instead. `repr` never waits.
 
     Writes are the dict's own, and have the dict's timeout. So `pop`, `popitem`, `setdefault`, `update` and `clear` are
     atomic, but `view[key] += 1` is not.
@@ -62,26 +67,26 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
 
     def __init__(
         self,
-        d: Any,
+        d: dict[K, V],
         core: DictCore[K, V],
-        options: tuple[bool, Seconds | None, Seconds | None],
-        dict_for: Callable[[DictCore[K, V]], Any] | None,
+        *,
+        reader: dict[K, V],
+        linearizable: bool,
+        max_staleness: Seconds | None,
+        timeout: Seconds | None,
     ) -> None:
         """Use `ReplicatedDict.with_consistency` instead.
 
-        `options` are `linearizable`, `max_staleness` and `timeout`. `dict_for` makes a dict like `d` from another core,
-        or is None if every read has to go through `d` itself.
+        `d` is the `ReplicatedDict`, which has the methods of a `dict`. `reader` is like `d`, but waits only for
+        `timeout` if it has to ask the node. It is `d` itself if that has a full copy, or if its subclass must see every
+        read.
         """
-        self._dict: dict[K, V] = d
+        self._dict = d
+        self._reader = reader
         self._core = core
-        self._linearizable, self._max_staleness, self._timeout = options
-        self._plain: dict[K, V] = d
-        """Reads after this node has caught up. If it has to ask the node, it waits for the view's timeout."""
-        self._asking: dict[K, V] | None = None
-        """Reads a key that `copy=` leaves out. The node catches up before it answers, which saves a round trip."""
-        if dict_for is not None:
-            self._plain = dict_for(core.view(core.keyspace_with(timeout=self._timeout), core.codec))
-            self._asking = dict_for(core.view(core.keyspace_with(*options), core.codec))
+        self._linearizable = linearizable
+        self._max_staleness = max_staleness
+        self._timeout = timeout
 
     # -- reading ----------------------------------------------------------------------------------------------------
 
@@ -89,18 +94,41 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
         """Catch up, and return the dict to read."""
         if (wait := self._core.wait_before_read(self._linearizable, self._max_staleness, self._timeout)) is not None:
             self._core.run(wait)
-        return self._plain
+        return self._reader
 
-    def _reader_of(self, key: object) -> dict[K, V]:
-        """Like `_caught_up`, for a read of one key."""
+    def _query_for(self, key: object) -> Find | None:
+        """Return the query for `_fetch` if this process must catch up, and `copy=` leaves the key out. Otherwise return
+        None."""
         core = self._core
-        if self._asking is not None and core.copy.is_readable and core.keyspace.query_for(key) is not None:
-            return self._asking
-        return self._caught_up()
+        if self._reader is self._dict or not core.copy.is_readable:
+            return None
+        if core.is_fresh(self._linearizable, self._max_staleness):
+            return None
+        return core.keyspace.query_for(key)
+
+    def _fetch(self, query: Find) -> Row | None:
+        """Have the node catch up and read a key, in one round trip. A plain read can't do that, because it may find
+        the key in the copy after all, for instance while it is registered."""
+        return self._core.run(self._core.fetching, query, self._linearizable, self._max_staleness, self._timeout)
+
+    def _value_of(self, key: K, row: Row) -> V:
+        """Decode a fetched value, and warn of a mistake such as `view[key].append(item)`."""
+        core = self._core
+        value: V = core.codec.decode(key, row.value)
+        check_read(core.keyspace, core.codec, key, value)
+        return value
 
     @override
     def __getitem__(self, key: K) -> V:
-        return self._reader_of(key)[key]
+        if (query := self._query_for(key)) is None:
+            return self._caught_up()[key]
+        if (row := self._fetch(query)) is None:
+            raise KeyError(key)
+        # Let `view[key] += 1` detect a lost update, as `d[key] += 1` does.
+        warned = self._core.keyspace.warned
+        if warned.reads_to_check > 0 and self._core.copy.unconfirmed_reads is None:
+            note_update(warned, sys._getframe(), key, row.revision)
+        return self._value_of(key, row)
 
     @overload
     def get(self, key: K, /) -> V | None: ...
@@ -117,11 +145,16 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
         Raises:
             ReadTimeout, DecodingError, ClosedError, StorageError: As for `ReplicatedDict.get`.
         """
-        return self._reader_of(key).get(key, default)
+        if (query := self._query_for(key)) is None:
+            return self._caught_up().get(key, default)
+        row = self._fetch(query)
+        return default if row is None else self._value_of(key, row)
 
     @override
     def __contains__(self, key: object) -> bool:
-        return key in self._reader_of(key)
+        if (query := self._query_for(key)) is None:
+            return key in self._caught_up()
+        return self._fetch(query) is not None
 
     @override
     def __len__(self) -> int:

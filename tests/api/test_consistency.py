@@ -87,7 +87,7 @@ CURRENT = [{"linearizable": True}, {"max_staleness": 0}]
 
 MAY_BE_OLD = [{}, {"max_staleness": timedelta(hours=1)}]
 
-TIMEOUT = 0.005
+TIMEOUT = 0.001
 """A read that is cut off times out however long it waits."""
 
 
@@ -124,7 +124,7 @@ def reader(request, nodes, tmp_path):
         if kind == "own":
             yield follower
         elif kind.startswith("token"):
-            token = leader.create_token("reader", read=["a/", "b/"])
+            token = leader.create_token("reader", write=["a/", "b/"])
             how = {"token": token, "copy": kind == "token", "timeout": 60}
             yield stack.enter_context(ReplicatedDict.connect(follower.status().address, **how))
         else:
@@ -148,21 +148,67 @@ def test_a_read_sees_a_write_that_has_just_completed_elsewhere(nodes, reader):
             assert read(part, "k", **level), (name, level, part)
 
 
-def test_a_read_that_is_cut_off(nodes, reader):
-    """Without a majority, a read that must be current raises `ReadTimeout`. The others are answered."""
-    leader, _ = nodes
-    parts = parts_of(reader, "cut off")
-    leader.set_many({f"{prefix}k": {"user": "ann"} for prefix in parts}, ttl=3600)
+def store_each_kind_of_key(leader, reader, prefix):
+    """Store a key "k" in each of the ways that decide whether a partial copy holds it, and wait until the reader has
+    caught up. Returns a sub-dict for each, and the registrations, which must be kept."""
+    kinds = ["written", "registered", "taken over", "no longer registered", "registered again"]
+    parts = {kind: reader.sub(f"{prefix}{kind}/") for kind in kinds}
+
+    def register(kind):
+        return parts[kind].register("k", {"user": "ann"}, ttl=3600)
+
+    register("no longer registered").close()
+    register("registered again").close()
+    registrations = [register(kind) for kind in ("registered", "taken over", "registered again")]
+    others = ("written", "taken over", "no longer registered")
+    leader.set_many({f"{prefix}{kind}/k": {"user": "bob"} for kind in others}, ttl=3600)
     reader.barrier()
+    return [*parts.values()], registrations
+
+
+@pytest.mark.parametrize("prefix", [pytest.param("a/", marks=pytest.mark.slow), "b/"])
+def test_a_read_that_is_cut_off(nodes, reader, prefix):
+    """Without a majority, a read that must be current raises `ReadTimeout`. The others are answered. That holds for
+    every read, every kind of copy and every kind of key."""
+    leader, _ = nodes
+    parts, _registrations = store_each_kind_of_key(leader, reader, prefix)
     wait_until(lambda: copy_of(reader).consensus.read_index.fresh_as_of > 0, "the reader knows the age of its copy")
     with standing_still(leader):
-        for (name, read), part in product(READS.items(), parts.values()):
+        for (name, read), part in product(READS.items(), parts):
             for level in CURRENT:
                 with pytest.raises(ReadTimeout):
                     read(part, "k", timeout=TIMEOUT, **level)
-                    pytest.fail(f"{name} was answered with {level}")
+                    pytest.fail(f"{name} of {part} was answered with {level}")
             for level in MAY_BE_OLD:
                 assert read(part, "k", **level), (name, level, part)
+
+
+@pytest.mark.parametrize("level", CURRENT, ids=str)
+def test_a_view_is_current_while_a_key_is_registered_and_given_up(nodes, reader, level):
+    """A partial copy holds the key only while it is registered."""
+    leader, _ = nodes
+    view = reader.with_consistency(**level)
+    for number in range(5):
+        with reader.register("b/k", "registered", ttl=3600):
+            assert view["b/k"] == "registered"
+            leader.set("b/k", number, keep_ttl=True)
+            assert view["b/k"] == number
+        assert "b/k" not in view
+        leader["b/k"] = "written"
+        assert view.get("b/k") == "written"
+
+
+def test_a_registered_key_can_be_read_without_a_node_while_it_is_recent_enough(tmp_path):
+    """The view needn't ask for a key that the copy holds."""
+    with (
+        cluster(tmp_path, 1, options=QUICK) as [node],
+        ReplicatedDict.connect(node.status().address, copy=False, timeout=60) as d,
+        d.register("k", 1, ttl=3600),
+    ):
+        wait_until(lambda: copy_of(d).consensus.read_index.fresh_as_of > 0, "it knows the age of its copy")
+        view = d.with_consistency(max_staleness=3600, timeout=TIMEOUT)
+        with standing_still(node):
+            assert view["k"] == view.get("k") == 1 and "k" in view
 
 
 @pytest.mark.slow
@@ -217,6 +263,9 @@ def test_a_view_makes_no_more_round_trips_than_needed(nodes, reader, monkeypatch
         with requests_of(reader, monkeypatch) as requests:
             assert view["1"] == view.get("1") == part.get("1", linearizable=True) and "1" in view
         assert len(requests) == 4
+        with requests_of(reader, monkeypatch) as requests:
+            assert part.with_consistency(max_staleness=0)["1"]
+        assert len(requests) == 1
         with requests_of(reader, monkeypatch) as plain_requests:
             pairs = [pair for pair in part.items()]  # noqa: C416 -- `list` would also ask for the length
         with requests_of(reader, monkeypatch) as requests:

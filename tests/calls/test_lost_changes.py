@@ -235,7 +235,10 @@ def test_an_update_that_overwrites_another_one(any_dict):
 
 
 def test_a_consistent_view_warns_as_its_dict_does(any_dict):
-    """A linearizable read returns a copy too, and doesn't make `+=` atomic. That holds whether the key is copied."""
+    """A linearizable read returns a copy too, and doesn't make `+=` atomic. That holds whether the key is copied.
+
+    `lost_changes` knows the view by the name of its module, so this test also fails if that is renamed.
+    """
     for prefix in ("a/", "b/"):
         part = any_dict.sub(prefix)
         part.update(n=0, list=[])

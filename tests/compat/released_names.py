@@ -31,7 +31,7 @@ MOVED_TO = {"replidict.errors": ("replidict.signals", "replidict.text")}
 GIVEN = {
     "Status", "Member", "LockInfo", "Change", "Event", "Entry", "Job", "Backup", "Held", "Lease", "Lock", "Semaphore",
     "Leadership", "Watch", "Transaction", "AsyncDict", "SimulationResult", "Simulated", "Clock",
-    "JobInfo", "MemberChange", "Registration",
+    "JobInfo", "MemberChange", "Registration", "ConsistentView",
 }  # fmt: skip
 """Only the package creates these objects, so the arguments of their constructors may change."""
 

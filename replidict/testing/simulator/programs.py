@@ -87,8 +87,8 @@ class _SimulatedCore(DictCore[Any, Any]):
         return super().run(steps, *arguments)
 
     @override
-    def _is_fresh(self, linearizable: bool, max_staleness: Seconds | None) -> bool:
-        return super()._is_fresh(linearizable, max_staleness) or not _is_in_workload()
+    def is_fresh(self, linearizable: bool, max_staleness: Seconds | None) -> bool:
+        return super().is_fresh(linearizable, max_staleness) or not _is_in_workload()
 
 
 class SimulatedDict(ReplicatedDict[Any, Any]):
