@@ -100,7 +100,8 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
         """Return the query for `_fetch` if this process must catch up, and `copy=` leaves the key out. Otherwise return
         None."""
         core = self._core
-        if self._reader is self._dict or not core.copy.is_readable:
+        must_use_dict = self._reader is self._dict  # it has a full copy, or overrides a read
+        if must_use_dict or not core.copy.is_readable:
             return None
         if core.is_fresh(self._linearizable, self._max_staleness):
             return None

@@ -8,7 +8,7 @@ Assumptions:
    from a `map` over built-in functions is one such call.
 4. `Thread.start` creates the thread, and then waits for it on the private event `_started`.
 5. Under gevent and eventlet, threads are greenlets, which ignore the size. eventlet's `stack_size` would reset the
-   program's size, without returning it.
+   program's size, without returning it. Both libraries replace `_thread.get_ident`, which debuggers don't.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ class StackSize:
     def restore(self) -> None:
         """Undo `override`, unless the program has chosen another size meanwhile."""
         try:
+            # This takes the saved size and sets it in one call into C. The loop runs at most once.
             for size in map(threading.stack_size, self._saved):
                 if size != STACK_BYTES:  # the program has chosen it
                     threading.stack_size(size)

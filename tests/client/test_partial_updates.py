@@ -453,6 +453,16 @@ def test_a_key_is_copied_for_as_long_as_it_is_pinned(served, process):
     assert_mirrors(process, served.node, "a/", "b/2")
 
 
+def test_a_new_pin_removes_the_row_of_an_earlier_one(served, process):
+    """That row may arrive after the new pin has begun. If the key is deleted between the two pins, neither reports
+    that as a change."""
+    copy = process.copy
+    copy.pin(encode_key("gone"))
+    copy.machine.mirror({"gone": copy.machine.items["a/1"]}, copy.revision)
+    served.catch_up(process)
+    assert_mirrors(process, served.node, "a/")
+
+
 def test_a_registration_can_tell_a_takeover_from_a_deletion(served, process):
     """The copy knows the lease of a pinned key, and when the key was stored, even if it was deleted right away."""
     copy = process.copy

@@ -178,6 +178,7 @@ class EffectFeed(Feed):
         self._changed_leases: set[int] = set()
         self._changed_requests: dict[int, None] = {}
         self._changed_keys: dict[Hashable, None] = {}  # copied keys that have changed without an event
+        self._new_pins: dict[Hashable, bytes] = {}  # their keys, also in encoded form
         self._outcomes: list[fx.Effect] = []
         # What is being sent.
         self._update: Stream | None = None
@@ -204,6 +205,7 @@ class EffectFeed(Feed):
             self._pins[number] = key
             self._taps[number] = Tap(history, Interest(frozenset([key])), self._notify, history.newest, is_watch=False)
             self._changed_keys[key] = None
+            self._new_pins[key] = encoded_key
             _add(feeds.of_pin, key, self)
         for watch in subscription.watches:
             keys = None if watch.key is None else frozenset([canonical_key(watch.key)])
@@ -278,6 +280,7 @@ class EffectFeed(Feed):
         if unpinned:
             for key in unpinned.difference(self._pins.values()):  # another pin may have the same key
                 _discard(self._feeds.of_pin, key, self)
+                self._new_pins.pop(key, None)
 
     @override
     def end(self) -> None:
@@ -470,6 +473,10 @@ class EffectFeed(Feed):
         changed_items = map(self._machine.items.get, self._changed_keys)
         self._changed_keys = {}
         streams.append(self._rows([item for item in changed_items if item is not None]))
+        # The process may still have received a row for an earlier pin of the same key, but not its removal.
+        absent_keys = [encoded for key, encoded in self._new_pins.items() if key not in self._machine.items]
+        self._new_pins = {}
+        streams.append(map(fx.Removed, absent_keys))
         watches = self._changed_watches
         self._changed_watches = {}
         streams += self._events(watches)

@@ -116,7 +116,7 @@ def test_a_process_is_told_once_of_what_concerns_it(served, reader):
     served.write(acquire("lock", 5))
     watch = msg.Watched(1, encode_key("watched"), None, served.node.revision)
     reader.subscribe(watches=[watch], pins=[(2, "pinned")], leases=[LEASE], requests=[(5, "lock")])
-    assert kinds_of(reader.read()) == [fx.Watching, fx.LeaseState, fx.Standing, fx.Progress]
+    assert kinds_of(reader.read()) == [fx.Removed, fx.Watching, fx.LeaseState, fx.Standing, fx.Progress]
     for operation, kinds in [
         (update("a/1", "b/1"), [fx.Row]),
         (expire("a/1"), [fx.Row]),
