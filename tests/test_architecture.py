@@ -70,8 +70,8 @@ MAY_IMPORT = {
     },
     "api.scheduling": {"calls", "local_copy", "messages.queries", "fsm"},
     "node.sharing": {
-        "node.lifecycle", "node.serving", "node.relays", "client", "storage.archive.urls", "storage", "transport",
-        "fsm", "messages",
+        "node.lifecycle", "node.serving", "node.relays", "client", "storage.archive.node_files", "storage.archive.urls",
+        "storage", "transport", "fsm", "messages",
     },
     "client": {"local_copy", "client.rpc", "storage", "transport", "fsm", "messages"},
     "calls": {"local_copy", "fsm", "messages"},

@@ -160,6 +160,19 @@ def test_new_certificate_that_peers_refuse(
     assert [security.read_if_replaced() for _ in range(2)] == [True, False]
 
 
+def test_missing_files_are_reported_once(certificates: Certificates) -> None:
+    """The error names the file, and the node keeps its certificate."""
+    files = certificates.issue("missing", "127.0.0.1")
+    security = security_for("127.0.0.1:7000", files, None, False)
+    old = security.server
+    assert not security.read_if_replaced()
+    Path(files.cert).unlink()
+    assert not security.read_if_replaced()  # it may be about to be replaced
+    with pytest.raises(SecurityError, match=r"missing\.pem.*can't read it"):
+        security.read_if_replaced()
+    assert not security.read_if_replaced() and security.server is old
+
+
 def test_new_files_are_noticed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

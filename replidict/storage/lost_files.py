@@ -12,6 +12,9 @@ Rules:
 3. A deleted directory takes its lock with it, and a new process would create an empty dict in its place. So on Linux a
    node listens on an abstract socket that is named after its path, and a process asks there before it locks the
    directory. If no answer comes, the process continues.
+4. A node process opens its files by their real path, because a link in the program's path may be deleted. As long as
+   that link exists, it must lead to the same files, since the next start would use it. If it does, but the real path
+   has changed, nothing is lost. The node then stops, and its programs start it again at the new path.
 """
 
 from __future__ import annotations
@@ -29,8 +32,9 @@ from pathlib import Path
 from replidict.errors import StorageError
 from replidict.runtime.fork_hooks import closed_in_child
 from replidict.runtime.nonblocking import NO_SIGPIPE
-from replidict.runtime.operating_system import user_id
+from replidict.runtime.operating_system import inode_of, user_id
 from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
+from replidict.runtime.symlinks import FollowedPath
 from replidict.signals import ignoring
 
 RECENT_NS = 20_000_000
@@ -48,35 +52,57 @@ class FilesLostError(StorageError):
 class OpenFiles:
     """The identities of the files that a node has open. Only the node's thread uses this class."""
 
-    def __init__(self, database: Path) -> None:
-        """Call this when SQLite has opened `database` and its write-ahead log. Raises `OSError`."""
+    def __init__(self, database: Path, link: FollowedPath | None = None) -> None:
+        """Call this when SQLite has opened `database` and its write-ahead log. `link` is `Directory.link`. Raises
+        `OSError`."""
         self._directory = str(database.parent)
-        self._opened = {path: path.stat() for path in (database.parent, database, Path(f"{database}-wal"))}
+        self._link = link
+        self._opened = {name: (database.parent / name).stat() for name in ("", database.name, f"{database.name}-wal")}
         self._checked: tuple[int, int, int] | None = None  # the directory's device, inode and change time
+        self._were_lost = False
 
     def check_quickly(self) -> None:
-        """Like `check`, but with a single system call if the directory has not changed."""
+        """Like `check`, but with one system call if the directory has not changed, and one more for a link."""
         try:
             status = os.stat(self._directory)
         except OSError:
             self.check()
             return
         current = status.st_dev, status.st_ino, status.st_ctime_ns
-        if current != self._checked:
+        leads_elsewhere = self._link is not None and inode_of(self._link.given) not in (current[:2], (0, 0))
+        if current != self._checked or leads_elsewhere:
             is_too_recent = abs(time.time_ns() - status.st_ctime_ns) < RECENT_NS
             self.check()
             self._checked = None if is_too_recent else current  # times are rounded, so another change may not show
 
     def check(self) -> None:
-        """Raise `FilesLostError` if the directory, the database or the write-ahead log is no longer at its path."""
-        for path, opened in self._opened.items():
+        """Raise `FilesLostError` if the directory, the database or the write-ahead log is no longer at its path. Raises
+        `StorageError` if they have only moved behind their link (rule 4)."""
+        loss = self._loss_at(Path(self._directory))
+        if self._link is not None:
+            link = self._link.current()
+            loss_at_link = self._loss_at(link)
+            if loss and not loss_at_link and not self._were_lost:
+                raise StorageError(
+                    f"the directory behind {link} has moved, so its node must start again. No data is lost"
+                )
+            loss = loss_at_link or loss
+        if loss:
+            self._were_lost = True
+            raise _lost(loss)
+
+    def _loss_at(self, directory: Path) -> str | None:
+        """Say which of the open files is not in this directory, or return None if all are."""
+        for name, opened in self._opened.items():
+            path = directory / name
             try:
                 if not os.path.samestat(path.stat(), opened):
-                    raise _lost(f"{path} was replaced")
+                    return f"{path} was replaced"
             except (FileNotFoundError, NotADirectoryError):
-                raise _lost(f"{path} was removed or renamed") from None
+                return f"{path} was removed or renamed"
             except OSError:
                 pass  # the file may well be there, for instance if this process has given up its privileges
+        return None
 
 
 def _lost(what: str) -> FilesLostError:

@@ -49,7 +49,7 @@ def weather(monkeypatch):
     """Controls how the archive answers all nodes: with an `error`, as `is_full`, or not at all while `answers` is
     cleared. Hanging requests are released at the end."""
     weather = Weather()
-    monkeypatch.setattr(node_runner, "place_at", lambda location: FragileFolder(Path(location), weather))
+    monkeypatch.setattr(node_runner, "FollowedFolder", lambda folder: FragileFolder(folder.given, weather))
     monkeypatch.setattr(archiving, "RETRY_AFTER", 0.05)
     yield weather
     weather.answers.set()

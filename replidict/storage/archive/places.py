@@ -12,6 +12,7 @@ from typing import Protocol
 from typing_extensions import override
 
 from replidict.runtime.operating_system import sync
+from replidict.runtime.symlinks import FollowedPath
 from replidict.storage.atomic_files import private, remove, sync_name
 
 UNFINISHED = ".part"
@@ -75,8 +76,9 @@ class Folder(ArchivePlace):
                 raise error
 
         sizes: dict[str, int] = {}
-        for folder, _, files in os.walk(self.path, onerror=raise_unless_missing):
-            prefix = "".join(f"{part}/" for part in Path(folder).relative_to(self.path).parts)
+        root = self.path
+        for folder, _, files in os.walk(root, onerror=raise_unless_missing):
+            prefix = "".join(f"{part}/" for part in Path(folder).relative_to(root).parts)
             for name in files:
                 with suppress(FileNotFoundError):  # it has just been pruned
                     sizes[prefix + name] = os.path.getsize(os.path.join(folder, name))
@@ -121,6 +123,31 @@ class Folder(ArchivePlace):
     @override
     def sub(self, name: str) -> Folder:
         return Folder(self.path / name)
+
+
+class FollowedFolder(Folder):
+    """A folder, or one of its subfolders, that is still found after a symbolic link to it was deleted."""
+
+    def __init__(self, root: FollowedPath, subfolder: Path = Path()) -> None:
+        self._root = root
+        self._subfolder = subfolder
+
+    @property
+    @override
+    def path(self) -> Path:  # type: ignore[override]  # nothing assigns to it
+        return self._root.current() / self._subfolder
+
+    @override
+    def __str__(self) -> str:
+        return str(self._root.given / self._subfolder)  # `path` would access the file system, which may hang
+
+    @override
+    def write(self, name: str, content: bytes | Path) -> None:
+        Folder(self._root.resolved() / self._subfolder).write(name, content)
+
+    @override
+    def sub(self, name: str) -> Folder:
+        return FollowedFolder(self._root, self._subfolder / name)
 
 
 def make_folder(path: Path) -> None:

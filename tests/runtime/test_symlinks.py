@@ -1,0 +1,84 @@
+"""A `FollowedPath` leads where its links point, or else where they last pointed."""
+
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from replidict.runtime.symlinks import FollowedPath
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="symbolic links need a privilege")
+
+
+@pytest.fixture
+def root(tmp_path, monkeypatch):
+    """A site whose current release links to a shared link, which leads to the folder "1"."""
+    monkeypatch.chdir(tmp_path)
+    for folder in ("releases/a", "releases/b", "shared/1", "shared/2"):
+        Path(folder).mkdir(parents=True)
+    Path("shared/live").symlink_to("1")
+    for release in "ab":
+        Path(f"releases/{release}/files").symlink_to("../../shared/live")
+    Path("current").symlink_to("releases/a")
+    return tmp_path.resolve()
+
+
+def delete(name):
+    return lambda: Path(name).unlink() if Path(name).is_symlink() else shutil.rmtree(name)
+
+
+def link(name, target):
+    def change():
+        Path(name).unlink(missing_ok=True)
+        Path(name).symlink_to(target)
+
+    return change
+
+
+def mkdir(name):
+    return Path(name).mkdir
+
+
+FILES = "releases/a/files"
+CASES = {
+    "nothing changes": (FILES, [], FILES, "shared/1"),
+    "the release is deleted": (FILES, [delete("releases/a")], "shared/live", "shared/1"),
+    "then a renewal": (FILES, [delete("releases/a"), link("shared/live", "2")], "shared/live", "shared/2"),
+    "a renewal, then a deletion": (FILES, [link("shared/live", "2"), delete("shared/live")], "shared/2", "shared/2"),
+    "a later link is deleted": (FILES, [delete("shared/live")], "shared/1", "shared/1"),
+    "the link is made again": (FILES, [delete(FILES), link(FILES, "../../shared/2")], FILES, "shared/2"),
+    "it is replaced by a folder": (FILES, [delete(FILES), mkdir(FILES)], FILES, FILES),
+    "it is pointed at nothing": (FILES, [link(FILES, "../../unmounted")], FILES, None),
+    "it becomes a loop": (FILES, [link(FILES, "files")], "shared/live", "shared/1"),
+    "its target is deleted": (FILES, [delete("shared/1")], FILES, None),
+    "both are deleted": (FILES, [delete("releases/a"), delete("shared/1")], "shared/live", None),
+    "a folder behind it is yet to be made": (f"{FILES}/new", [delete("releases/a")], "shared/live/new", "shared/1/new"),
+    "a deploy": ("current/files", [link("current", "releases/b"), delete("releases/a")], "current/files", "shared/1"),
+    "during a deploy": ("current/files", [delete("current")], FILES, "shared/1"),
+    "through ..": ("releases/a/../../shared/2", [delete("releases/a")], "shared/2", "shared/2"),
+    "no link": ("shared/2", [delete("shared")], "shared/2", "shared/2"),
+}  # fmt: skip
+"""The given path, what happens to the site, and then the current and the resolved path."""
+
+
+@pytest.mark.parametrize(("given", "changes", "current", "resolved"), CASES.values(), ids=CASES)
+def test_where_a_path_leads(root, given, changes, current, resolved):
+    """The path is used before each change."""
+    path = FollowedPath(root / given)
+    for change in changes:
+        path.current()
+        change()
+    assert path.current() == root / current
+    if resolved is None:
+        with pytest.raises(FileNotFoundError, match="link leads nowhere"):
+            path.resolved()
+    else:
+        assert path.resolved() == root / resolved
+
+
+def test_each_path_has_its_own_memory(root):
+    """So a new dict never gets the directory of a closed one."""
+    FollowedPath(root / FILES).current()
+    shutil.rmtree("releases/a")
+    assert FollowedPath(root / FILES).current() == root / FILES
