@@ -44,7 +44,8 @@ def check_values(
     *,
     refuse: bool = False,
 ) -> Steps[float]:
-    """Like `check_items`, for a write of encoded keys and values. The value None stands for a removal."""
+    """Like `check_items`, for a write of encoded keys and values. The value None stands for a removal.
+    Returns the time left for the write, because the check may have to wait."""
     reads = _reads_to_check(waiter.copy)
     suspects = {} if reads is None else {key: data for key, data in values if reads.include(key)}
     if not suspects:

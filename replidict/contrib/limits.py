@@ -157,15 +157,15 @@ class ReplidictStorage(
         return TimedEntries(self._open(), self._timeout)
 
     @guarded
-    def _read(self, *keys: str, is_fixed: bool = False) -> EntriesRead:
+    def _read(self, *keys: str, with_deadline: bool = False) -> EntriesRead:
         """Read keys of the dict, by default linearizably. Only a fixed window has a deadline."""
-        return self._entries.read(keys, self._linearizable, second_keys=is_fixed)
+        return self._entries.read(keys, self._linearizable, second_keys=with_deadline)
 
-    def _fixed(self, key: str) -> str:
+    def _fixed_key(self, key: str) -> str:
         """Return the dict's key for a fixed window."""
         return fitted(self._open(), f"{self._prefix}fixed/", key)
 
-    def _moving(self, key: str) -> str:
+    def _moving_key(self, key: str) -> str:
         """Return the dict's key for a moving window."""
         return fitted(self._open(), f"{self._prefix}moving/", key)
 
@@ -181,17 +181,17 @@ class ReplidictStorage(
     @override
     @guarded
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        return int(self._entries.increment(self._fixed(key), amount, ttl_of(expiry)))
+        return int(self._entries.increment(self._fixed_key(key), amount, ttl_of(expiry)))
 
     @override
     def get(self, key: str) -> int:
-        fixed = self._fixed(key)
-        return int(self._read(fixed, is_fixed=True).get(fixed, 0))
+        stored_key = self._fixed_key(key)
+        return int(self._read(stored_key, with_deadline=True).get(stored_key, 0))
 
     @override
     def get_expiry(self, key: str) -> float:
-        fixed = self._fixed(key)
-        return _end(self._read(fixed, is_fixed=True), fixed)
+        stored_key = self._fixed_key(key)
+        return _end(self._read(stored_key, with_deadline=True), stored_key)
 
     # -- moving windows -----------------------------------------------------------------------------------------------
 
@@ -204,7 +204,7 @@ class ReplidictStorage(
 
     def _acquire_moving(self, t: Transaction[str, Any], key: str, limit: int, expiry: int, amount: int) -> bool:
         """Add hits to a moving window, unless that would exceed the limit. Returns whether they were added."""
-        window = t.versioned(self._moving(key))
+        window = t.versioned(self._moving_key(key))
         now = time.time() if window is None else _window_time(window.value, window.ttl, expiry, time.time())
         bucket_seconds = expiry / STEPS
         hits = [] if window is None else _recent(window.value, expiry, now)
@@ -216,12 +216,12 @@ class ReplidictStorage(
             hits[-1] = hit_at, count + amount
         else:
             hits.append((hit_at, amount))
-        t.set(self._moving(key), hits, ttl=hit_at + expiry - now)
+        t.set(self._moving_key(key), hits, ttl=hit_at + expiry - now)
         return True
 
     @override
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        moving = self._moving(key)
+        moving = self._moving_key(key)
         return _moving_window(self._read(moving), moving, expiry)
 
     # -- sliding windows ----------------------------------------------------------------------------------------------
@@ -274,7 +274,7 @@ class ReplidictStorage(
     @override
     @guarded
     def clear(self, key: str) -> None:
-        self._entries.delete_many([self._fixed(key), self._moving(key)])
+        self._entries.delete_many([self._fixed_key(key), self._moving_key(key)])
 
 
 class AsyncReplidictStorage(
@@ -311,27 +311,27 @@ class AsyncReplidictStorage(
         return self._sync._open().aio
 
     @guarded
-    async def _read(self, *keys: str, is_fixed: bool = False) -> EntriesRead:
+    async def _read(self, *keys: str, with_deadline: bool = False) -> EntriesRead:
         """Like `ReplidictStorage._read`. The dict must be open."""
-        return await self._sync._entries.aread(keys, self._sync._linearizable, second_keys=is_fixed)
+        return await self._sync._entries.aread(keys, self._sync._linearizable, second_keys=with_deadline)
 
     @override
     @guarded
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         await self._open()
-        return int(await self._sync._entries.aincrement(self._sync._fixed(key), amount, ttl_of(expiry)))
+        return int(await self._sync._entries.aincrement(self._sync._fixed_key(key), amount, ttl_of(expiry)))
 
     @override
     async def get(self, key: str) -> int:
         await self._open()
-        fixed = self._sync._fixed(key)
-        return int((await self._read(fixed, is_fixed=True)).get(fixed, 0))
+        stored_key = self._sync._fixed_key(key)
+        return int((await self._read(stored_key, with_deadline=True)).get(stored_key, 0))
 
     @override
     async def get_expiry(self, key: str) -> float:
         await self._open()
-        fixed = self._sync._fixed(key)
-        return _end(await self._read(fixed, is_fixed=True), fixed)
+        stored_key = self._sync._fixed_key(key)
+        return _end(await self._read(stored_key, with_deadline=True), stored_key)
 
     @override
     @guarded
@@ -344,7 +344,7 @@ class AsyncReplidictStorage(
     @override
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         await self._open()
-        moving = self._sync._moving(key)
+        moving = self._sync._moving_key(key)
         return _moving_window(await self._read(moving), moving, expiry)
 
     @override
@@ -387,5 +387,5 @@ class AsyncReplidictStorage(
     @guarded
     async def clear(self, key: str) -> None:
         a = await self._open()
-        keys = self._sync._entries.with_deadline_keys([self._sync._fixed(key), self._sync._moving(key)])
+        keys = self._sync._entries.with_deadline_keys([self._sync._fixed_key(key), self._sync._moving_key(key)])
         await a.delete_many(keys, timeout=self._timeout)

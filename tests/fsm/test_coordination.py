@@ -440,7 +440,7 @@ def test_the_locks_of_a_lease_pass_on_in_order_of_name() -> None:
     for lease in (100, 200):
         log.perform(cmd.OpenLease(lease, lease))
         for request, name in enumerate(names, lease):
-            log.perform(cmd.Acquire(name, request, lease, False, 0, True, "", ""))
+            log.perform(cmd.Acquire(name, request, lease, shared=False, permits=0, wait=True, holder="", info=""))
     log.tick(100)
     for token, name in enumerate(sorted(names), len(names) + 1):
         assert log.perform(cmd.BreakLock(name, token))

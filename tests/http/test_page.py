@@ -70,9 +70,9 @@ def test_the_page_needs_no_other_host_and_nothing_inline() -> None:
     """The files refer to no other host, and the page has no inline script, style or event handler."""
     for name, text in FILES.items():
         # Outside comments, the only URL allowed is the name of the SVG namespace, which is never fetched.
-        assert set(re.findall(r"(?:https?:)?//[\w.]+[^\s\"']*", re.sub(r"(?m)(^|\s)// .*$", "", text))) <= {
-            SVG_NAMESPACE.replace("http:", ""), SVG_NAMESPACE,
-        }, name  # fmt: skip
+        without_comments = re.sub(r"(?m)(^|\s)// .*$", "", text)
+        urls = set(re.findall(r"(?:https?:)?//[\w.]+[^\s\"']*", without_comments))
+        assert urls <= {SVG_NAMESPACE, SVG_NAMESPACE.removeprefix("http:")}, name
         assert "innerHTML" not in text and "eval(" not in text, f"{name}: what comes from the dict is text"
     for tag, attributes in Tags(FILES["index.html"]).found:
         assert tag != "style" and "style" not in attributes
