@@ -21,13 +21,24 @@ _POLICIES = {"auto_add": paramiko.AutoAddPolicy, "reject": paramiko.RejectPolicy
 """The values of `host_key_policy`. They are fsspec's, but its older releases lack that option."""
 
 
+def _policy_for(option: object) -> paramiko.MissingHostKeyPolicy:
+    """Return the policy that `host_key_policy` names. fsspec's configuration may also give a policy, or its class."""
+    if option is None:
+        return paramiko.AutoAddPolicy()
+    if isinstance(option, str) and option in _POLICIES:
+        return _POLICIES[option]()
+    if isinstance(option, type) and issubclass(option, paramiko.MissingHostKeyPolicy):
+        return option()
+    if isinstance(option, paramiko.MissingHostKeyPolicy):
+        return option
+    raise ValueError(f"host_key_policy={option!r}: must be one of {', '.join(_POLICIES)}, or a policy of paramiko")
+
+
 class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
     """Unlike its base class, this checks host keys, times out, closes its connection, and keeps folders private."""
 
-    def __init__(self, host: str | None, host_key_policy: str = "auto_add", **options: Any) -> None:
-        if host_key_policy not in _POLICIES:
-            raise ValueError(f"host_key_policy={host_key_policy!r}: must be one of {', '.join(_POLICIES)}")
-        self._if_unknown = _POLICIES[host_key_policy]()
+    def __init__(self, host: str | None, host_key_policy: object = None, **options: Any) -> None:
+        self._if_unknown = _policy_for(host_key_policy)
         # The host key is checked only if fsspec calls our `_connect`, and that name is private to fsspec.
         if not hasattr(SFTPFileSystem, "_connect"):
             raise OSError(
@@ -35,13 +46,13 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
                 "upgrade replidict, or install an older fsspec"
             )
         # fsspec might also keep the name, but connect elsewhere. paramiko then refuses this unknown option.
-        super().__init__(host, host_key_is_not_checked=True, **options)
+        super().__init__(host, tripwire_for_unchecked_host_key=True, **options)
 
     def _connect(self) -> None:
         options = {"timeout": TIMEOUT} | self.ssh_kwargs
         options["timeout"] = parse_duration(str(options["timeout"]))
         options.pop("use_listings_cache", None)  # paramiko would refuse it
-        del options["host_key_is_not_checked"]
+        del options["tripwire_for_unchecked_host_key"]
         self.client = paramiko.SSHClient()
         self.close = weakref.finalize(self, self.client.close)
         self.close.atexit = False  # the last upload may come later

@@ -1,5 +1,6 @@
 """SFTP works with servers other than OpenSSH, and is safe with other releases of fsspec."""
 
+import fsspec.config
 import paramiko
 import pytest
 from fsspec import AbstractFileSystem
@@ -101,6 +102,17 @@ def test_the_host_key_policy_works_with_the_oldest_fsspec(tmp_path, monkeypatch)
         assert place_at(url).folders() == strict.folders() == []
 
 
+@pytest.mark.parametrize("policy", [paramiko.RejectPolicy, paramiko.RejectPolicy()], ids=["class", "instance"])
+def test_the_configuration_of_fsspec_may_give_a_policy_of_paramiko(tmp_path, monkeypatch, policy):
+    """The policy decides about an unknown server, and None stands for the default."""
+    with sftp_server(tmp_path) as (url, _):
+        monkeypatch.setitem(fsspec.config.conf, "sftp", {"host_key_policy": policy})
+        with pytest.raises(OSError, match="not found in known_hosts"):
+            place_at(url).folders()
+        monkeypatch.setitem(fsspec.config.conf, "sftp", {"host_key_policy": None})
+        assert place_at(url).folders() == []
+
+
 def test_a_misspelt_host_key_policy_is_refused(tmp_path):
     """The default would trust an unknown server."""
     with sftp_server(tmp_path) as (url, sessions):
@@ -123,6 +135,6 @@ def test_fsspec_cannot_connect_without_the_check_of_the_host_key(tmp_path, monke
     if not keeps_old_name:
         monkeypatch.delattr(SFTPFileSystem, "_connect")
     with sftp_server(tmp_path) as (url, sessions):
-        with pytest.raises(OSError, match="host_key_is_not_checked" if keeps_old_name else "install an older fsspec"):
+        with pytest.raises(OSError, match="tripwire" if keeps_old_name else "install an older fsspec"):
             place_at(url.replace("timeout=1m", "timeout=60")).folders()
         assert not sessions
