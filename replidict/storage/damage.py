@@ -98,8 +98,8 @@ def sqlite_code(error: sqlite3.Error) -> int:
 
 def describe_error(error: BaseException) -> str:
     """Return the message of an error. The message is prefixed with the error's class name, except for SQLite and
-    operating system errors."""
-    if isinstance(error, sqlite3.Error | OSError):
+    operating system errors. An error without a message is described by its class name alone."""
+    if isinstance(error, sqlite3.Error | OSError) and str(error):
         return str(error)
     return f"{type(error).__name__}: {error}".removesuffix(": ")
 

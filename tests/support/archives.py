@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import errno
+import getpass
 import os
+import shutil
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import urllib.request
 from collections import Counter
@@ -15,6 +18,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import paramiko
+import pytest
 
 from replidict.storage.archive.places import Folder
 from tests.support.clusters import free_addresses, wait_until
@@ -157,7 +161,7 @@ class StandardFiles(_Files):
 
 @contextmanager
 def sftp_server(
-    root: Path, port: int = 0, keys=(), ipv6=False, files=_Files
+    root: Path, port: int = 0, keys=(), ipv6=False, files=_Files, server=paramiko.SFTPServer
 ) -> Iterator[tuple[str, list[paramiko.Transport]]]:
     """Serve a folder, by default with a new host key. Yields the URL of its subfolder `dict`, and all connections."""
     sessions = []
@@ -166,10 +170,13 @@ def sftp_server(
     def serve():
         while not is_stopping.is_set():
             with suppress(TimeoutError):
-                sessions.append(session := paramiko.Transport(listener.accept()[0]))
+                connection, _ = listener.accept()
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                session = paramiko.Transport(connection)
+                sessions.append(session)
                 for key in keys:
                     session.add_server_key(key)
-                session.set_subsystem_handler("sftp", paramiko.SFTPServer, files, root)
+                session.set_subsystem_handler("sftp", server, files, root)
                 session.start_server(threading.Event(), _Login())
 
     is_stopping = threading.Event()
@@ -186,3 +193,57 @@ def sftp_server(
             thread.join()
             for session in sessions:
                 session.close()
+
+
+def _accepts_connections(port: int) -> bool:
+    try:
+        socket.create_connection(("127.0.0.1", port)).close()
+    except OSError:
+        return False
+    return True
+
+
+@contextmanager
+def openssh_server() -> Iterator[tuple[str, Path]]:
+    """Run OpenSSH's server with keys and a configuration of its own, or skip the test. Yields the URL of an archive,
+    and its folder."""
+    sshd = shutil.which("sshd") or shutil.which("/usr/sbin/sshd")
+    if sshd is None or sys.platform == "win32":
+        pytest.skip("needs sshd: apt-get install openssh-server")
+    # As root, sshd would need the system's folder /run/sshd. It refuses `nobody`, whom systemd reports as locked.
+    other_user = "daemon" if os.getuid() == 0 else None
+    [address] = free_addresses(1)
+    port = int(address.rpartition(":")[2])
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        user_key = paramiko.ECDSAKey.generate()
+        user_key.write_private_key_file(folder / "user_key")
+        (folder / "authorized_keys").write_text(f"{user_key.get_name()} {user_key.get_base64()}\n")
+        paramiko.ECDSAKey.generate().write_private_key_file(folder / "host_key")
+        settings = [
+            f"ListenAddress 127.0.0.1:{port}",
+            f'HostKey "{folder}/host_key"',
+            f'AuthorizedKeysFile "{folder}/authorized_keys"',
+            "AuthenticationMethods publickey",
+            "StrictModes no",
+            "PidFile none",
+            "Subsystem sftp internal-sftp",
+        ]
+        (folder / "config").write_text("\n".join(settings) + "\n")
+        if other_user is not None:
+            for path in (folder, *folder.iterdir()):
+                shutil.chown(path, other_user)
+
+        def is_listening() -> bool:
+            assert server.poll() is None, "sshd has ended"
+            return _accepts_connections(port)
+
+        command = [sshd, "-D", "-e", "-f", folder / "config"]
+        with subprocess.Popen(command, user=other_user, group=other_user) as server:
+            try:
+                wait_until(is_listening, "sshd listens")
+                options = f"key_filename={folder}/user_key&look_for_keys=false&allow_agent=false"
+                user = other_user or getpass.getuser()
+                yield f"sftp://{user}@127.0.0.1:{port}{folder}/dict?{options}", folder / "dict"
+            finally:
+                server.terminate()

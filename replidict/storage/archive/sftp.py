@@ -3,19 +3,37 @@
 from __future__ import annotations
 
 import hashlib
+import io
 import secrets
+import socket
 import weakref
-from typing import Any
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from math import inf
+from typing import Any, Literal, TypeVar
 
 import paramiko
 from fsspec.implementations.sftp import SFTPFileSystem
 
 from replidict.options import parse_duration
+from replidict.runtime.threads import clock
 from replidict.storage.archive.host_keys import HostKeyCheck
 from replidict.storage.archive.places import UNFINISHED
+from replidict.storage.archive.sftp_pipeline import Pipeline
+
+Returned = TypeVar("Returned")
 
 TIMEOUT = 60.0
 """How long the server may take to answer, in seconds, unless the URL has `timeout`."""
+
+OPEN_REQUESTS = 32
+"""How many requests may await their answers. OpenSSH's client opens 64. Some servers drop requests beyond a limit."""
+
+ONE_AT_A_TIME_FOR = 3600.0
+"""For how many seconds a server gets only one request at a time, after it may have dropped one."""
+
+_one_at_a_time_until: dict[tuple[str, int], float] = {}
+"""When that time ends, by host and port. It outlasts the driver, which is replaced after an error."""
 
 _POLICIES = {"auto_add": paramiko.AutoAddPolicy, "reject": paramiko.RejectPolicy, "warning": paramiko.WarningPolicy}
 """The values of `host_key_policy`. They are fsspec's, but its older releases lack that option."""
@@ -34,8 +52,20 @@ def _policy_for(option: object) -> paramiko.MissingHostKeyPolicy:
     raise ValueError(f"host_key_policy={option!r}: must be one of {', '.join(_POLICIES)}, or a policy of paramiko")
 
 
+@contextmanager
+def _explaining_failure() -> Iterator[None]:
+    """Explain a refusal to store something. SFTP has no code for a full disk, and OpenSSH says only "Failure"."""
+    try:
+        yield
+    except OSError as error:
+        if error.args not in (("Failure",), ("",)):
+            raise
+        raise OSError('the SFTP server has answered only "Failure". Its disk may be full, or a quota used up') from None
+
+
 class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
-    """Unlike its base class, this checks host keys, times out, closes its connection, and keeps folders private."""
+    """Unlike its base class, this checks host keys and the server's answers, times out, closes its connection, and
+    keeps folders private."""
 
     def __init__(self, host: str | None, host_key_policy: object = None, **options: Any) -> None:
         self._if_unknown = _policy_for(host_key_policy)
@@ -53,13 +83,17 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
         options["timeout"] = parse_duration(str(options["timeout"]))
         options.pop("use_listings_cache", None)  # paramiko would refuse it
         del options["tripwire_for_unchecked_host_key"]
+        self._server = (self.host, int(options["port"]))
         self.client = paramiko.SSHClient()
         self.close = weakref.finalize(self, self.client.close)
         self.close.atexit = False  # the last upload may come later
         try:
-            check = HostKeyCheck(self.host, int(options["port"]), self._if_unknown)
+            check = HostKeyCheck(*self._server, self._if_unknown)
             self.client.set_missing_host_key_policy(check)
             self.client.connect(self.host, transport_factory=check.transport, **options)
+            # Nagle's algorithm would hold a request back until the one before it is acknowledged.
+            with suppress(OSError, AttributeError):  # the option `sock` may give something other than a TCP socket
+                self.client.get_transport().sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self.ftp = self.client.open_sftp()
             self.ftp.get_channel().settimeout(options["timeout"])
         except BaseException:
@@ -71,10 +105,82 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
         transport = self.client.get_transport()
         return transport is not None and transport.is_active() and not self.ftp.get_channel().closed
 
+    @contextmanager
+    def _pipeline(self) -> Iterator[Pipeline]:
+        """Provide the pipeline for one transfer. If it times out with several requests, later ones send them singly."""
+        pipeline = Pipeline(self.ftp.get_channel(), self._request_limit())
+        try:
+            yield pipeline
+        except TimeoutError:
+            if pipeline.has_overlapped:
+                _one_at_a_time_until[self._server] = clock() + ONE_AT_A_TIME_FOR
+            raise
+        finally:
+            if pipeline.open_requests:
+                self.close()
+
+    def _request_limit(self) -> int:
+        return 1 if clock() < _one_at_a_time_until.get(self._server, -inf) else OPEN_REQUESTS
+
+    def _fetch(self, transfer: Callable[[Pipeline], Returned]) -> Returned:
+        """Make a download or listing, and repeat it if the server may have dropped a request. Uploads need no such
+        help, because the node repeats them."""
+        old_limit = self._request_limit()
+        try:
+            with self._pipeline() as pipeline:
+                return transfer(pipeline)
+        except TimeoutError:
+            if self._request_limit() >= old_limit:
+                raise
+        self._connect()
+        with self._pipeline() as pipeline:
+            return transfer(pipeline)
+
+    def ls(self, path: str, detail: bool = True) -> list[dict[str, Any]]:
+        """Return the path, size and type of everything in a folder."""
+        found = self._fetch(lambda pipeline: pipeline.list_folder(path))
+        return [
+            {"name": f"{path.rstrip('/')}/{name}", "size": size, "type": "directory" if is_folder else "file"}
+            for name, (size, is_folder) in found.items()
+        ]
+
+    def cat_file(self, path: str, start: Literal[0] = 0, end: float = inf) -> bytes:
+        """Return the content of a file, or its first `end` bytes."""
+
+        def download(pipeline: Pipeline) -> bytes:
+            content = io.BytesIO()
+            pipeline.download(path, content, end)
+            return content.getvalue()
+
+        return self._fetch(download)
+
+    def get_file(self, path: str, local_path: str) -> None:
+        """Download a file."""
+
+        def download(pipeline: Pipeline) -> None:
+            with open(local_path, "wb") as file:
+                pipeline.download(path, file)
+
+        self._fetch(download)
+
+    @_explaining_failure()
+    def pipe_file(self, path: str, content: bytes) -> None:
+        """Upload these bytes."""
+        with self._pipeline() as pipeline:
+            pipeline.upload(io.BytesIO(content), path)
+
+    @_explaining_failure()
+    def put_file(self, local_path: str, path: str) -> None:
+        """Upload a file."""
+        with open(local_path, "rb") as file, self._pipeline() as pipeline:
+            pipeline.upload(file, path)
+
+    @_explaining_failure()
     def makedirs(self, path: str, exist_ok: bool = False, mode: int = 0o700) -> None:
         """Create a folder and its parents, which only their owner can read."""
         super().makedirs(path, exist_ok, mode)
 
+    @_explaining_failure()
     def mv(self, old: str, new: str) -> None:
         """Rename a file, and replace any file at `new`. fsspec needs OpenSSH's extension `posix-rename` for that."""
         try:

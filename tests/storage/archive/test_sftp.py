@@ -1,4 +1,6 @@
-"""SFTP works with servers other than OpenSSH, and is safe with other releases of fsspec."""
+"""SFTP works with OpenSSH and other servers, and is safe with other releases of fsspec."""
+
+import os
 
 import fsspec.config
 import paramiko
@@ -6,8 +8,10 @@ import pytest
 from fsspec import AbstractFileSystem
 from fsspec.implementations.sftp import SFTPFileSystem
 
+from replidict import Options, ReplicatedDict
 from replidict.storage.archive.urls import place_at
-from tests.support.archives import StandardFiles, files_in, sftp_server
+from tests.support.archives import StandardFiles, files_in, openssh_server, sftp_server
+from tests.support.clusters import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -20,6 +24,24 @@ def home(tmp_path, monkeypatch):
 
 def contents(folder):
     return {name: (folder / name).read_bytes() for name in files_in(folder)}
+
+
+def test_a_dict_is_restored_from_openssh(tmp_path):
+    """A real server gets a snapshot and the log after it, which both take many requests."""
+    values = {number: os.urandom(100_000) for number in range(30)}
+    with ReplicatedDict(tmp_path / "first") as d:
+        d.update({number: values[number] for number in range(15)})
+    ReplicatedDict.restore(tmp_path / "first", tmp_path / "node")  # so the archive must begin with a snapshot
+
+    with openssh_server() as (url, folder):
+        with ReplicatedDict(tmp_path / "node", archive=url, options=Options(archive_interval=0.05)) as d:
+            wait_until(lambda: d.status().archive_lag == 0, "the snapshot is uploaded")
+            d.update({number: values[number] for number in range(15, 30)})
+            wait_until(lambda: d.status().archive_lag == 0, "the log is uploaded")
+        assert {path.suffix for path in folder.glob("*/*") if path.stat().st_size > 1_500_000} == {".db", ".log"}
+        ReplicatedDict.restore(url, tmp_path / "restored")
+    with ReplicatedDict(tmp_path / "restored") as d:
+        assert d.snapshot() == values
 
 
 def test_a_server_without_posix_rename_gets_its_files(tmp_path):

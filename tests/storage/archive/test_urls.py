@@ -76,6 +76,13 @@ def test_every_kind_of_place_keeps_files(tmp_path, sftp, form):
         reader.read("part/a")
 
 
+def test_an_error_of_a_driver_always_has_a_message(monkeypatch):
+    """paramiko's timeouts have none."""
+    monkeypatch.setattr(MemoryFileSystem, "ls", Mock(side_effect=TimeoutError))
+    with pytest.raises(OSError, match="TimeoutError"):
+        place_at("memory://dict").names()
+
+
 def test_a_failed_upload_leaves_no_file():
     """Otherwise each retry would take more of the storage."""
     place = place_at(f"broken://{uuid.uuid4().hex}")

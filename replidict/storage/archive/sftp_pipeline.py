@@ -1,0 +1,227 @@
+"""Uploads, downloads and listings over SFTP that keep several requests open, and check every answer.
+
+paramiko's own can't be trusted with a backup. Its `put` ignores the answers to its last hundred writes, its `close`
+ignores errors, and its `read` can take a lost connection for the end of the file. Its `listdir_iter` needs the answers
+in order, and leaks memory. Its `get` opens any number of requests, or else loses track of them. So this module sends
+these requests itself, on paramiko's channel. See draft-ietf-secsh-filexfer-02 for their format.
+"""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import stat
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from math import inf
+from typing import BinaryIO, NamedTuple
+
+import paramiko
+from paramiko import sftp
+
+CHUNK_BYTES = 32 * 1024
+"""How much one request reads or writes. Every server must accept that much."""
+
+_FIRST_ID = 2**30  # far from the ids of paramiko's requests, which count from 1
+_NO_ATTRIBUTES = 0
+
+_ERRNOS = {sftp.SFTP_NO_SUCH_FILE: errno.ENOENT, sftp.SFTP_PERMISSION_DENIED: errno.EACCES}
+
+
+class Attributes(NamedTuple):
+    """What the server says about a file or folder."""
+
+    size: int
+    is_folder: bool
+
+
+class _Request(NamedTuple):
+    kind: int
+    body: bytes
+
+
+class _Answer(NamedTuple):
+    kind: int
+    body: bytes
+
+    def has_status(self, code: int) -> bool:
+        return self.kind == sftp.CMD_STATUS and self.body[:4] == code.to_bytes(4)
+
+    def expect(self, kind: int) -> paramiko.Message:
+        """Return the fields of this answer. Raises `OSError` if the server has refused the request."""
+        fields = paramiko.Message(self.body)
+        if self.kind == sftp.CMD_STATUS and not self.has_status(sftp.SFTP_OK):
+            code = fields.get_int()
+            text = fields.get_string().decode(errors="replace")
+            raise OSError(_ERRNOS[code], text) if code in _ERRNOS else OSError(text)
+        if self.kind != kind:
+            raise OSError(f"the SFTP server has answered with a packet of the type {self.kind}, instead of {kind}")
+        return fields
+
+    def data(self) -> bytes:
+        """Return what a read has got, which is nothing at the end of the file."""
+        return b"" if self.has_status(sftp.SFTP_EOF) else bytes(self.expect(sftp.CMD_DATA).get_string())
+
+
+class Pipeline:
+    """One upload, download or listing, during which nothing else may use the channel. Methods raise `OSError`."""
+
+    def __init__(self, channel: paramiko.Channel, limit: int) -> None:
+        """At most `limit` requests are open at a time."""
+        self._channel = channel
+        self._limit = limit
+        self._ids = itertools.count(_FIRST_ID)
+        self._answers: dict[int, _Answer] = {}  # by id, because they may come in any order
+        self.open_requests = 0
+        """How many requests await their answers. If a transfer leaves any, the channel must not be used again."""
+        self.has_overlapped = False
+        """Whether several requests have been open at once."""
+
+    def upload(self, source: BinaryIO, path: str) -> None:
+        """Create a file. Returns only if the server has answered every write, and the close, with success."""
+        flags = sftp.SFTP_FLAG_WRITE | sftp.SFTP_FLAG_CREATE | sftp.SFTP_FLAG_TRUNC
+        handle = _handle_in(self._ask(_open(path, flags)))
+        for answer in self._ask_all(_writes(handle, source)):
+            answer.expect(sftp.CMD_STATUS)
+        self._ask(_request(sftp.CMD_CLOSE, handle)).expect(sftp.CMD_STATUS)  # some servers only store the file now
+
+    def download(self, path: str, target: BinaryIO, limit: float = inf) -> None:
+        """Copy a file, or its first `limit` bytes, into the empty `target`."""
+        stat_answer, open_answer = self._ask_all([_request(sftp.CMD_STAT, path), _open(path, sftp.SFTP_FLAG_READ)])
+        handle = _handle_in(open_answer)
+        # The size may be outdated, so it only says how far to read ahead.
+        size = 0
+        with suppress(OSError):
+            size = _parse_attributes(stat_answer.expect(sftp.CMD_ATTRS)).size
+        size = int(min(size, limit))
+        offsets = range(0, size, CHUNK_BYTES)
+        answers = self._ask_all(_read(handle, offset, size) for offset in offsets)
+        for offset, answer in zip(offsets, answers, strict=True):
+            self._read_until(offset, handle, target)  # the last answer may have had fewer bytes than were asked for
+            if target.tell() == offset:  # else the file has ended
+                target.write(answer.data())
+        self._read_until(limit, handle, target)
+        self._ask(_request(sftp.CMD_CLOSE, handle))
+
+    def _read_until(self, end: float, handle: bytes, target: BinaryIO) -> None:
+        """Continue a download with one request at a time, up to the offset `end` or the end of the file."""
+        while target.tell() < end and (data := self._ask(_read(handle, target.tell(), end)).data()):
+            target.write(data)
+
+    def list_folder(self, path: str) -> dict[str, Attributes]:
+        """Return what is in a folder, by name."""
+        handle = _handle_in(self._ask(_request(sftp.CMD_OPENDIR, path)))
+        found: dict[str, Attributes] = {}
+        has_ended = False
+
+        def requests() -> Iterator[_Request]:
+            while not has_ended:
+                yield _request(sftp.CMD_READDIR, handle)
+
+        for answer in self._ask_all(requests()):
+            if answer.has_status(sftp.SFTP_EOF):
+                has_ended = True
+            elif answer.kind == sftp.CMD_NAME or not has_ended:  # a server may refuse to read past the end
+                found.update(_parse_names(answer.expect(sftp.CMD_NAME)))
+        self._ask(_request(sftp.CMD_CLOSE, handle))
+        return {name: attributes for name, attributes in found.items() if name not in (".", "..")}
+
+    def _ask(self, request: _Request) -> _Answer:
+        [answer] = self._ask_all([request])
+        return answer
+
+    def _ask_all(self, requests: Iterable[_Request]) -> Iterator[_Answer]:
+        """Send requests without waiting for each answer, and yield the answers in the order of the requests."""
+        waiting: deque[int] = deque()
+        try:
+            for request in requests:
+                waiting.append(self._send(request))
+                if len(waiting) == self._limit:
+                    yield self._answer_to(waiting.popleft())
+            while waiting:
+                yield self._answer_to(waiting.popleft())
+        except EOFError:
+            raise ConnectionError("the connection to the SFTP server was lost") from None
+        except TimeoutError:
+            seconds = self._channel.gettimeout()
+            raise TimeoutError(f"a request to the SFTP server has timed out after {seconds:g} s") from None
+
+    def _send(self, request: _Request) -> int:
+        """Send a request, and return its id."""
+        request_id = next(self._ids)
+        packet = bytes([request.kind]) + request_id.to_bytes(4) + request.body
+        if self.open_requests:
+            self.has_overlapped = True
+        self.open_requests += 1
+        self._channel.sendall(len(packet).to_bytes(4) + packet)
+        return request_id
+
+    def _answer_to(self, request_id: int) -> _Answer:
+        while request_id not in self._answers:
+            length = int.from_bytes(self._receive(4))
+            packet = self._receive(length)
+            answered_id = int.from_bytes(packet[1:5])
+            self._answers[answered_id] = _Answer(packet[0], packet[5:])
+        self.open_requests -= 1
+        return self._answers.pop(request_id)
+
+    def _receive(self, count: int) -> bytes:
+        received = b""
+        while len(received) < count:
+            more = self._channel.recv(count - len(received))
+            if not more:
+                raise EOFError
+            received += more
+        return received
+
+
+def _request(kind: int, subject: str | bytes, rest: bytes = b"") -> _Request:
+    """Return a request about a path or a handle."""
+    return _Request(kind, _string(subject) + rest)
+
+
+def _string(value: str | bytes) -> bytes:
+    data = value.encode() if isinstance(value, str) else value
+    return len(data).to_bytes(4) + data
+
+
+def _open(path: str, flags: int) -> _Request:
+    return _request(sftp.CMD_OPEN, path, flags.to_bytes(4) + _NO_ATTRIBUTES.to_bytes(4))
+
+
+def _read(handle: bytes, offset: int, end: float) -> _Request:
+    count = int(min(end - offset, CHUNK_BYTES))
+    return _request(sftp.CMD_READ, handle, offset.to_bytes(8) + count.to_bytes(4))
+
+
+def _writes(handle: bytes, source: BinaryIO) -> Iterator[_Request]:
+    offset = 0
+    while chunk := source.read(CHUNK_BYTES):
+        yield _request(sftp.CMD_WRITE, handle, offset.to_bytes(8) + _string(chunk))
+        offset += len(chunk)
+
+
+def _handle_in(answer: _Answer) -> bytes:
+    return bytes(answer.expect(sftp.CMD_HANDLE).get_string())
+
+
+def _parse_names(fields: paramiko.Message) -> Iterator[tuple[str, Attributes]]:
+    for _ in range(fields.get_int()):
+        name = fields.get_text()
+        fields.get_string()  # the line that `ls -l` would print
+        yield name, _parse_attributes(fields)
+
+
+def _parse_attributes(fields: paramiko.Message) -> Attributes:
+    flags = fields.get_int()
+    size = fields.get_int64() if flags & paramiko.SFTPAttributes.FLAG_SIZE else 0
+    if flags & paramiko.SFTPAttributes.FLAG_UIDGID:
+        fields.get_bytes(8)
+    mode = fields.get_int() if flags & paramiko.SFTPAttributes.FLAG_PERMISSIONS else 0
+    if flags & paramiko.SFTPAttributes.FLAG_AMTIME:
+        fields.get_bytes(8)
+    if flags & paramiko.SFTPAttributes.FLAG_EXTENDED:
+        for _ in range(2 * fields.get_int()):  # names and values
+            fields.get_string()
+    return Attributes(size, stat.S_ISDIR(mode))

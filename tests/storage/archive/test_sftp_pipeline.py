@@ -1,0 +1,232 @@
+"""Uploads, downloads and listings over SFTP are complete or fail, whatever the server does with their requests."""
+
+import gc
+import os
+import weakref
+from itertools import count
+
+import paramiko
+import pytest
+from paramiko.sftp import CMD_CLOSE, CMD_MKDIR, CMD_NAMES, CMD_OPEN, CMD_READ, CMD_READDIR, CMD_WRITE
+
+from replidict.storage.archive import sftp
+from replidict.storage.archive.sftp_pipeline import CHUNK_BYTES, Pipeline
+from replidict.storage.archive.urls import place_at
+from tests.support.archives import StandardFiles, files_in, sftp_server
+
+pytestmark = pytest.mark.slow
+
+CONTENT = os.urandom(5 * CHUNK_BYTES + 100)
+
+
+@pytest.fixture(autouse=True)
+def surroundings(tmp_path, monkeypatch):
+    """A small file already needs more requests than may be open, and no server is known to drop any."""
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("USERPROFILE", str(tmp_path))
+    monkeypatch.setattr(sftp, "OPEN_REQUESTS", 4)
+    monkeypatch.setattr(sftp, "_one_at_a_time_until", {})
+
+
+@pytest.fixture
+def stored(tmp_path):
+    """The archive has the file `a`, and enough others for a listing of several requests. Returns their sizes."""
+    (tmp_path / "dict").mkdir()
+    (tmp_path / "dict" / "a").write_bytes(CONTENT)
+    for number in range(40):
+        (tmp_path / "dict" / str(number)).touch()
+    return {"a": len(CONTENT)} | {str(number): 0 for number in range(40)}
+
+
+class Refusal:
+    """Makes a server answer one request with "Failure", instead of carrying it out."""
+
+    def __init__(self):
+        self.requests_left = 0
+        self.kind = None
+        refusal = self
+
+        class Server(paramiko.SFTPServer):
+            def _process(self, kind, number, message):
+                refusal.requests_left -= 1
+                if refusal.requests_left == 0:
+                    refusal.kind = kind
+                    self._send_status(number, paramiko.SFTP_FAILURE)
+                else:
+                    super()._process(kind, number, message)
+
+        self.server = Server
+
+    def of_each_request(self):
+        """Refuse the first request of the loop's body, then its second, and so on, until it makes no more."""
+        for position in count(1):
+            self.kind = None
+            self.requests_left = position
+            yield position
+            if self.kind is None:
+                return
+
+
+def downloaded(place, name):
+    with place.local(name) as path:
+        return path.read_bytes()
+
+
+@pytest.mark.parametrize("kind", ["log", "snapshot"])
+def test_any_request_of_an_upload_may_be_refused(tmp_path, kind):
+    """Either the file is whole, or the upload fails, leaves nothing, and says that the disk may be full."""
+    (tmp_path / "snapshot").write_bytes(CONTENT)
+    content = CONTENT if kind == "log" else tmp_path / "snapshot"
+    refusal = Refusal()
+    (tmp_path / "dict").mkdir()
+    failures = []
+    with sftp_server(tmp_path, server=refusal.server) as (url, _):
+        place = place_at(url)
+        for position in refusal.of_each_request():
+            folder = tmp_path / "dict" / str(position)
+            try:
+                place.sub(folder.name).write("a", content)
+            except OSError as error:
+                assert files_in(folder) == []
+                failures.append((refusal.kind, str(error)))
+            else:
+                assert (folder / "a").read_bytes() == CONTENT, CMD_NAMES[refusal.kind]
+    explained = [refused for refused, text in failures if "disk may be full" in text]
+    assert explained.count(CMD_WRITE) == 6
+    assert {CMD_MKDIR, CMD_OPEN, CMD_CLOSE} <= set(explained)
+
+
+@pytest.mark.parametrize("kind", ["log", "snapshot", "listing"])
+def test_any_request_of_a_download_may_be_refused(tmp_path, stored, kind):
+    """The result is never incomplete."""
+    refusal = Refusal()
+    failed_at = set()
+    with sftp_server(tmp_path, server=refusal.server) as (url, _):
+        place = place_at(url)
+        for _ in refusal.of_each_request():
+            try:
+                if kind == "listing":
+                    assert place.sizes() == stored
+                else:
+                    assert (place.read("a") if kind == "log" else downloaded(place, "a")) == CONTENT
+            except OSError:
+                failed_at.add(refusal.kind)
+    assert (CMD_READDIR if kind == "listing" else CMD_READ) in failed_at
+
+
+def test_a_lost_connection_is_not_the_end_of_the_file(tmp_path, stored, monkeypatch):
+    """A snapshot whose header came back empty would count as damaged, and be deleted."""
+    send = paramiko.Channel.send
+
+    def send_unless_read(channel, data):
+        if data[4] == CMD_READ:
+            raise EOFError  # as paramiko does if the socket is broken
+        return send(channel, data)
+
+    monkeypatch.setattr(paramiko.Channel, "send", send_unless_read)
+    with sftp_server(tmp_path) as (url, _), pytest.raises(OSError, match=r"connection .* was lost"):
+        place_at(url).read("a", 32)
+
+
+def test_answers_may_come_in_any_order(tmp_path, stored):
+    """This server answers the first write, read and listing of a folder after the second."""
+
+    class Swapping(paramiko.SFTPServer):
+        kinds_to_swap = frozenset({CMD_WRITE, CMD_READ, CMD_READDIR})
+        held = None
+
+        def _process(self, kind, number, message):
+            if kind in self.kinds_to_swap:
+                self.kinds_to_swap -= {kind}
+                self.held = (kind, number, message)
+                return
+            super()._process(kind, number, message)
+            if self.held is not None:
+                super()._process(*self.held)
+                self.held = None
+
+    with sftp_server(tmp_path, server=Swapping) as (url, _):
+        place = place_at(url)
+        assert place.sizes() == stored
+        place.write("b", CONTENT)
+        assert place.read("b") == CONTENT
+
+
+@pytest.mark.parametrize("reported_size", [0, CHUNK_BYTES + 1, 9 * CHUNK_BYTES])
+def test_the_size_that_the_server_reports_may_be_wrong(tmp_path, reported_size):
+    """Some servers cache it."""
+
+    class Outdated(StandardFiles):
+        def stat(self, path):
+            attributes = super().stat(path)
+            if isinstance(attributes, paramiko.SFTPAttributes):
+                attributes.st_size = reported_size
+            return attributes
+
+    with sftp_server(tmp_path, files=Outdated) as (url, _):
+        place = place_at(url)
+        place.write("a", CONTENT)
+        assert downloaded(place, "a") == CONTENT
+
+
+def test_a_read_may_get_fewer_bytes_than_it_asks_for(tmp_path, stored, monkeypatch):
+    """The rest is asked for again."""
+    read = paramiko.SFTPHandle.read
+    monkeypatch.setattr(paramiko.SFTPHandle, "read", lambda handle, offset, size: read(handle, offset, min(size, 9999)))
+    with sftp_server(tmp_path) as (url, _):
+        assert place_at(url).read("a") == CONTENT
+
+
+def test_several_requests_are_open_but_no_more_than_the_limit(tmp_path, stored, monkeypatch):
+    """So a transfer doesn't take a round trip for each request, and doesn't overwhelm the server."""
+    open_requests = []
+    answer_to = Pipeline._answer_to
+
+    def recording(pipeline, request_id):
+        open_requests.append(pipeline.open_requests)
+        return answer_to(pipeline, request_id)
+
+    monkeypatch.setattr(Pipeline, "_answer_to", recording)
+    with sftp_server(tmp_path) as (url, _):
+        place = place_at(url)
+        for transfer in (place.sizes, lambda: place.read("a"), lambda: place.write("b", CONTENT)):
+            open_requests.clear()
+            transfer()
+            assert max(open_requests) == sftp.OPEN_REQUESTS
+
+
+@pytest.mark.parametrize("dropped_kind", [CMD_READ, CMD_WRITE])
+def test_a_server_that_drops_a_request_gets_one_at_a_time(tmp_path, stored, dropped_kind):
+    """A download is repeated at once. An upload fails with the reason, because the node repeats it."""
+    kinds_to_drop = {dropped_kind}
+
+    class Dropping(paramiko.SFTPServer):
+        def _process(self, kind, number, message):
+            if kind in kinds_to_drop:
+                kinds_to_drop.clear()
+            else:
+                super()._process(kind, number, message)
+
+    with sftp_server(tmp_path, server=Dropping) as (url, _):
+        place = place_at(url.replace("timeout=1m", "timeout=2"))
+        if dropped_kind == CMD_WRITE:
+            with pytest.raises(OSError, match="timed out after 2 s"):
+                place.write("b", CONTENT)
+        assert place.read("a") == CONTENT
+        assert place._system._opened[0]._request_limit() == 1
+
+
+def test_listings_leave_nothing_behind(tmp_path, stored):
+    """A node lists its archive every minute for months. paramiko would keep a record of each request."""
+
+    def records():
+        gc.collect()
+        return sum(isinstance(each, weakref.KeyedRef) for each in gc.get_objects())
+
+    with sftp_server(tmp_path) as (url, _):
+        place = place_at(url)
+        place.sizes()
+        before = records()
+        for _ in range(30):
+            place.sizes()
+        assert records() - before < 30
