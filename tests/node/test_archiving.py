@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import re
 import shutil
 import threading
@@ -24,6 +25,7 @@ from replidict.node.cluster import founding_guard
 from replidict.node.lifecycle import node_runner
 from replidict.runtime.threads import clock
 from replidict.storage.archive import upload
+from replidict.storage.archive.places import Folder
 from tests.support.archives import FragileFolder, Weather, files_in
 from tests.support.clusters import cluster, free_addresses, leader_of, node_of, open_member, wait_until
 from tests.support.command import stdout_of
@@ -226,6 +228,56 @@ def test_closing_gives_up_on_a_hanging_archive(tmp_path, archive, weather, monke
         weather.answers.set()
         wait_until_uploaded(d)
     assert has_every_revision(archive, 3)
+
+
+@pytest.mark.slow
+def test_closing_repeats_an_upload_that_fails_meanwhile(tmp_path, archive, monkeypatch):
+    """At exit, paramiko cuts the connection of a running upload. Even a snapshot is then made again at once."""
+    ReplicatedDict(tmp_path / "first").close()
+    ReplicatedDict.restore(tmp_path / "first", tmp_path / "node")  # so the archive must begin with a snapshot
+    has_begun = threading.Event()
+    is_closing = threading.Event()
+    write = Folder.write
+    step_while_closing = Archiving._step_while_closing
+
+    def cut_first_upload(folder, name, content):
+        if folder.path.parent == archive and not has_begun.is_set():
+            has_begun.set()
+            is_closing.wait(60)
+            raise ConnectionError("cut off")
+        write(folder, name, content)
+
+    def note_closing(*arguments):
+        is_closing.set()
+        step_while_closing(*arguments)
+
+    monkeypatch.setattr(Folder, "write", cut_first_upload)
+    monkeypatch.setattr(Archiving, "_step_while_closing", note_closing)
+    monkeypatch.setattr(upload, "REST", 1e6)
+    with ReplicatedDict(tmp_path / "node", archive=archive, options=RARELY) as d:
+        assert has_begun.wait(60)
+        d["k"] = 1
+    assert Archive(archive).at() == {"k": 1}
+
+
+def test_an_error_without_a_message_is_named(tmp_path, archive, weather, caplog):
+    """The warning always gives a reason."""
+    with ReplicatedDict(tmp_path / "node", archive=archive, options=OFTEN) as d:
+        wait_until_uploaded(d)
+        weather.error = TimeoutError()
+        d["k"] = 1
+        wait_until(lambda: "Writes go on: TimeoutError" in caplog.text, "the failure is logged")
+
+
+@pytest.mark.slow
+def test_an_earlier_run_leaves_a_backlog(tmp_path, archive):
+    """Its upload begins with a small segment, which even a short run on a slow link gets through."""
+    with ReplicatedDict(tmp_path / "node") as d:
+        for number in range(10):
+            d[number] = os.urandom(100_000)
+    ReplicatedDict(tmp_path / "node", archive=archive).close()
+    assert min(archive.glob("*/*.log")).stat().st_size < 400_000
+    assert len(Archive(archive).at()) == 10
 
 
 @pytest.mark.slow

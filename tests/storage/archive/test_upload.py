@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import struct
 from collections import Counter
 from contextlib import contextmanager, nullcontext
@@ -170,6 +171,38 @@ def test_uploaders_continue_each_other_and_may_overlap(archive, node):
     node.uploader(archive).upload(node.write(20))
     assert archive.requests["write"] == before + 1
     assert restorable(archive, node) == between(1, 35)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("seconds_per_file", "bytes_per_second", "uploaded", "inherited", "expected"),
+    [
+        pytest.param(0, 500_000, 0, 30, [3, 10, 17], id="a slow link gets small segments first"),
+        pytest.param(0, 50_000_000, 0, 30, [3, 27], id="a fast link gets the rest at once"),
+        pytest.param(1.5, 50_000_000, 0, 30, [3, 27], id="so does a storage that is slow for each file"),
+        pytest.param(3, 50_000_000, 22, 52, [22, 30], id="no small one follows a large one"),
+        pytest.param(0, 500_000, 0, 2, [30], id="this run's own writes are no backlog"),
+    ],
+)
+def test_the_segments_of_a_backlog(
+    archive, node, monkeypatch, seconds_per_file, bytes_per_second, uploaded, inherited, expected
+):
+    """Of some entries of 100 kB each, the archive lacks 30. `expected` says how many entries each segment gets."""
+
+    def clock():
+        sent = sum(map(len, archive.files.values()))
+        return len(archive.files) * seconds_per_file + sent / bytes_per_second
+
+    monkeypatch.setattr(upload, "clock", clock)
+    commands = [msgspec.msgpack.encode([random.randbytes(100_100)]) for _ in range(uploaded + 30)]
+    node.log = [Entry(index, 1, command) for index, command in enumerate(commands, 1)]
+    node.uploader(archive).upload(uploaded)
+    uploader = node.uploader(archive)
+    uploader.inherited = inherited
+    uploader.upload(len(node.log))
+    [(_, files)] = parts_of(archive).values()
+    assert [file.last - file.first + 1 for file in files.segments] == expected
+    assert restorable(archive, node) == between(1, len(node.log))
 
 
 @pytest.mark.slow
