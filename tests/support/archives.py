@@ -193,6 +193,7 @@ def sftp_server(
             thread.join()
             for session in sessions:
                 session.close()
+                session.packetizer.complete_handshake()  # or the timer of one that was cut off runs for 15 s
 
 
 def _accepts_connections(port: int) -> bool:

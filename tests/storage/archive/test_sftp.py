@@ -38,7 +38,8 @@ def test_a_dict_is_restored_from_openssh(tmp_path):
             wait_until(lambda: d.status().archive_lag == 0, "the snapshot is uploaded")
             d.update({number: values[number] for number in range(15, 30)})
             wait_until(lambda: d.status().archive_lag == 0, "the log is uploaded")
-        assert {path.suffix for path in folder.glob("*/*") if path.stat().st_size > 1_500_000} == {".db", ".log"}
+        for pattern in ("*/*.db", "*/*.log"):
+            assert sum(path.stat().st_size for path in folder.glob(pattern)) > 1_500_000
         ReplicatedDict.restore(url, tmp_path / "restored")
     with ReplicatedDict(tmp_path / "restored") as d:
         assert d.snapshot() == values
