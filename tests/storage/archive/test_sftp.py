@@ -1,12 +1,17 @@
-"""SFTP works with servers other than OpenSSH, and is safe with other releases of fsspec."""
+"""SFTP works with OpenSSH and other servers, and is safe with other releases of fsspec."""
 
+import os
+
+import fsspec.config
 import paramiko
 import pytest
 from fsspec import AbstractFileSystem
 from fsspec.implementations.sftp import SFTPFileSystem
 
+from replidict import Options, ReplicatedDict
 from replidict.storage.archive.urls import place_at
-from tests.support.archives import StandardFiles, files_in, sftp_server
+from tests.support.archives import StandardFiles, files_in, openssh_server, sftp_server
+from tests.support.clusters import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -19,6 +24,25 @@ def home(tmp_path, monkeypatch):
 
 def contents(folder):
     return {name: (folder / name).read_bytes() for name in files_in(folder)}
+
+
+def test_a_dict_is_restored_from_openssh(tmp_path):
+    """A real server gets a snapshot and the log after it, which both take many requests."""
+    values = {number: os.urandom(100_000) for number in range(30)}
+    with ReplicatedDict(tmp_path / "first") as d:
+        d.update({number: values[number] for number in range(15)})
+    ReplicatedDict.restore(tmp_path / "first", tmp_path / "node")  # so the archive must begin with a snapshot
+
+    with openssh_server() as (url, folder):
+        with ReplicatedDict(tmp_path / "node", archive=url, options=Options(archive_interval=0.05)) as d:
+            wait_until(lambda: d.status().archive_lag == 0, "the snapshot is uploaded")
+            d.update({number: values[number] for number in range(15, 30)})
+            wait_until(lambda: d.status().archive_lag == 0, "the log is uploaded")
+        for pattern in ("*/*.db", "*/*.log"):
+            assert sum(path.stat().st_size for path in folder.glob(pattern)) > 1_500_000
+        ReplicatedDict.restore(url, tmp_path / "restored")
+    with ReplicatedDict(tmp_path / "restored") as d:
+        assert d.snapshot() == values
 
 
 def test_a_server_without_posix_rename_gets_its_files(tmp_path):
@@ -101,6 +125,17 @@ def test_the_host_key_policy_works_with_the_oldest_fsspec(tmp_path, monkeypatch)
         assert place_at(url).folders() == strict.folders() == []
 
 
+@pytest.mark.parametrize("policy", [paramiko.RejectPolicy, paramiko.RejectPolicy()], ids=["class", "instance"])
+def test_the_configuration_of_fsspec_may_give_a_policy_of_paramiko(tmp_path, monkeypatch, policy):
+    """The policy decides about an unknown server, and None stands for the default."""
+    with sftp_server(tmp_path) as (url, _):
+        monkeypatch.setitem(fsspec.config.conf, "sftp", {"host_key_policy": policy})
+        with pytest.raises(OSError, match="not found in known_hosts"):
+            place_at(url).folders()
+        monkeypatch.setitem(fsspec.config.conf, "sftp", {"host_key_policy": None})
+        assert place_at(url).folders() == []
+
+
 def test_a_misspelt_host_key_policy_is_refused(tmp_path):
     """The default would trust an unknown server."""
     with sftp_server(tmp_path) as (url, sessions):
@@ -123,6 +158,6 @@ def test_fsspec_cannot_connect_without_the_check_of_the_host_key(tmp_path, monke
     if not keeps_old_name:
         monkeypatch.delattr(SFTPFileSystem, "_connect")
     with sftp_server(tmp_path) as (url, sessions):
-        with pytest.raises(OSError, match="host_key_is_not_checked" if keeps_old_name else "install an older fsspec"):
+        with pytest.raises(OSError, match="tripwire" if keeps_old_name else "install an older fsspec"):
             place_at(url.replace("timeout=1m", "timeout=60")).folders()
         assert not sessions
