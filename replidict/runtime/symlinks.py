@@ -14,8 +14,8 @@ pointed elsewhere, for instance to renew a certificate.
 
 from __future__ import annotations
 
-import errno
 import os
+import stat
 from collections import deque
 from pathlib import Path
 
@@ -29,17 +29,16 @@ class FollowedPath:
     A *route* is a path to the same place with some of the links resolved.
     """
 
-    def __init__(self, given: Path) -> None:
-        """This doesn't access the file system, which may hang. So nothing is remembered until the first use."""
+    def __init__(self, given: Path, last_resolved: Path | None = None) -> None:
+        """`last_resolved` is where the path last led for an earlier process, if this one continues its work.
+
+        This doesn't access the file system, which may hang. So no link is remembered until the first use.
+        """
         self.given = given
+        self._last_resolved = last_resolved
         self._routes: list[Path] = []  # to the last link in the given path. Each has one more link resolved
         self._rest = Path()  # what follows that link. It need not exist
         self._route = given  # the route that was last used
-
-    @property
-    def has_links(self) -> bool:
-        """Whether the path had a link when it was first used."""
-        return self._rest != self.given.relative_to(self.given.anchor)
 
     def current(self) -> Path:
         """Return the given path or, while a link in it is missing, a path to where it last led."""
@@ -47,29 +46,47 @@ class FollowedPath:
         return route / self._rest
 
     def resolved(self) -> Path:
-        """Return `current` without links, so that missing folders can be created without replacing a deleted link.
-        Raises `FileNotFoundError` if a link leads nowhere."""
-        route, target = self._follow()
-        if not os.path.exists(route):
-            raise FileNotFoundError(errno.ENOENT, "A symbolic link leads nowhere", str(route))
+        """Return `current` without links. So it stays valid if one is deleted just afterwards."""
+        _, target = self._follow()
         return target / self._rest
 
+    def is_dangling(self) -> bool:
+        """Whether a link leads nowhere. Folders that are missing beyond the last link don't count."""
+        _, target = self._follow()
+        return not os.path.exists(target)
+
     def _follow(self) -> tuple[Path, Path]:
-        """Return the route to use, and the same place without links."""
-        if not self._routes:
-            last_link = _last_link(self.given)
-            self._rest = self.given.relative_to(last_link)
-            self._route = last_link
-            self._routes = [last_link]
-        known = self._routes
+        """Return the first route that leads somewhere, and the same place without links."""
+        known = self._routes or self._first_routes()
         for number, route in enumerate(known):
             routes = _routes_from(route)
-            was_pointed_elsewhere = routes[-1] not in known
-            if was_pointed_elsewhere or os.path.exists(route):
-                self._routes = known[:number] + routes
+            target = routes[-1]
+            # If a link is missing, the walk ends at that link, and so with a route that is already known.
+            was_pointed_elsewhere = target not in known
+            if was_pointed_elsewhere or (_is_real(target) and os.path.exists(route)):
                 self._route = route
-                return route, routes[-1]
+                self._routes = known[:number] + routes
+                return route, target
+        self._routes = known
         return self._route, known[-1]
+
+    def _first_routes(self) -> list[Path]:
+        """Return the routes that are known before the first use."""
+        if self._last_resolved is not None and not os.path.exists(self.given):
+            routes = _routes_from(self.given)
+            if routes[-1] != self._last_resolved:  # a link was deleted before this process could see it
+                return [*routes, self._last_resolved]
+        self._route = _last_link(self.given)
+        self._rest = self.given.relative_to(self._route)
+        return [self._route]
+
+
+def _is_real(path: Path) -> bool:
+    """Whether a path exists, and is not a link. One system call decides both, because links come and go."""
+    try:
+        return not stat.S_ISLNK(path.lstat().st_mode)
+    except OSError:
+        return False
 
 
 def _last_link(path: Path) -> Path:

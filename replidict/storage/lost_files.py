@@ -49,6 +49,10 @@ class FilesLostError(StorageError):
     node but makes it read-only, because its copy may be the last one."""
 
 
+class FilesMovedError(StorageError):
+    """The files of a node process were renamed behind their link, so it has to be started again (rule 4)."""
+
+
 class OpenFiles:
     """The identities of the files that a node has open. Only the node's thread uses this class."""
 
@@ -77,16 +81,14 @@ class OpenFiles:
 
     def check(self) -> None:
         """Raise `FilesLostError` if the directory, the database or the write-ahead log is no longer at its path. Raises
-        `StorageError` if they have only moved behind their link (rule 4)."""
+        `FilesMovedError` if they have only moved behind their link (rule 4)."""
         loss = self._loss_at(Path(self._directory))
         if self._link is not None:
-            link = self._link.current()
-            loss_at_link = self._loss_at(link)
-            if loss and not loss_at_link and not self._were_lost:
-                raise StorageError(
-                    f"the directory behind {link} has moved, so its node must start again. No data is lost"
-                )
-            loss = loss_at_link or loss
+            is_at_link = self._loss_at(self._link.resolved()) is None
+            if loss and is_at_link and not self._were_lost:
+                raise FilesMovedError(f"the directory behind {self._link.given} has moved. No data is lost")
+            if not loss and not is_at_link:
+                loss = f"{self._link.given} was replaced"
         if loss:
             self._were_lost = True
             raise _lost(loss)

@@ -70,11 +70,26 @@ def test_where_a_path_leads(root, given, changes, current, resolved):
         path.current()
         change()
     assert path.current() == root / current
-    if resolved is None:
-        with pytest.raises(FileNotFoundError, match="link leads nowhere"):
-            path.resolved()
-    else:
-        assert path.resolved() == root / resolved
+    assert path.is_dangling() == (resolved is None)
+    assert resolved is None or path.resolved() == root / resolved
+
+
+@pytest.mark.parametrize(
+    ("changes", "resolved", "is_dangling"),
+    [
+        ([], "shared/1", False),
+        ([link("shared/live", "2")], "shared/2", False),
+        ([delete("releases/a")], "shared/1", False),
+        ([delete("shared/1")], "shared/1", True),
+        ([delete("releases/a"), delete("shared/1")], "shared/1", True),
+    ],
+)
+def test_a_path_can_continue_from_an_earlier_process(root, changes, resolved, is_dangling):
+    """Where it led for that process counts only if the path now leads nowhere."""
+    for change in changes:
+        change()
+    path = FollowedPath(root / FILES, last_resolved=root / "shared/1")
+    assert (path.resolved(), path.is_dangling()) == (root / resolved, is_dangling)
 
 
 def test_each_path_has_its_own_memory(root):

@@ -44,6 +44,7 @@ from replidict.runtime.operating_system import user_id
 from replidict.runtime.poller import POLL_EVENT_TYPE
 from replidict.runtime.threads import Latch
 from replidict.status import Status
+from replidict.storage.lost_files import FilesMovedError
 from replidict.text import printable
 from replidict.transport import loopback, unix
 from replidict.transport.framing import WireError
@@ -424,7 +425,7 @@ class AttachedProcesses(CopyFeed[_Process]):
     def close(self, failure: ReplidictError) -> None:
         """Disconnect all processes, because the node has stopped. They keep their leases and look for another node
         process. If the node process has failed, they are also sent the reason."""
-        if self._node_process is not None and not isinstance(failure, ClosedError):
+        if self._node_process is not None and not isinstance(failure, ClosedError | FilesMovedError):
             text = f"{self._node.engine.address}: the node has stopped: {failure}"
             self._node_process.lines.append(msg.Logged(__name__, logging.ERROR, text))
             self._send_log_lines()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
 import shutil
@@ -143,6 +144,8 @@ class FollowedFolder(Folder):
 
     @override
     def write(self, name: str, content: bytes | Path) -> None:
+        if self._root.is_dangling():  # its disk may be unmounted, so don't create the folder
+            raise FileNotFoundError(errno.ENOENT, "A symbolic link leads nowhere", str(self._root.current()))
         Folder(self._root.resolved() / self._subfolder).write(name, content)
 
     @override

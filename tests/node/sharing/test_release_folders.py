@@ -8,6 +8,7 @@ import sys
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
+from itertools import count
 from pathlib import Path
 
 import cryptography
@@ -15,9 +16,11 @@ import pytest
 
 import replidict
 from replidict import TLS, Archive, ReplicatedDict, StorageError
+from replidict.runtime.symlinks import FollowedPath
 from replidict.security import security_for
 from replidict.storage.archive.node_files import noted_archive
 from replidict.storage.directory_lock import is_locked
+from replidict.storage.lost_files import OpenFiles
 from tests.support.clusters import QUICK, free_addresses, in_a_program, wait_until
 from tests.support.concurrency import in_child
 from tests.support.processes import stop
@@ -70,30 +73,39 @@ def test_a_program_outlives_its_own_release(shared, old):
         shutil.rmtree(old)
         assert d.increment("n") == 101
         assert in_child(lambda: d.increment("n")) == "102"
-        wait_until(lambda: noted_archive(shared / "data") == str(shared.resolve() / "archive"), "the node has noticed")
         assert kill_node(shared / "data") == first_pid
         assert d.increment("n") == 103
     assert dict(Archive(shared / "archive").at()) == {"n": 103}
     assert not old.exists()
 
 
-def test_a_later_release_restarts_the_node_with_its_own_paths(shared, old):
-    """It has never seen the links of the first release, and the node was killed before it noticed their deletion."""
+def test_a_later_release_restarts_the_node(shared, old):
+    """It has never seen the links of the first release, and has no `archive=` itself."""
     Certificates(shared / "tls")
     [address] = free_addresses(1)
     new = new_release(shared, "new")
 
-    def open_in(release):
-        how = {"address": address, "tls": certificate_in(release), "archive": release / "archive"}
-        return open_shared(release / "data", timeout=WITHIN, **how)
+    def open_in(release, **how):
+        return open_shared(release / "data", address=address, tls=certificate_in(release), timeout=WITHIN, **how)
 
-    with open_in(old) as first, open_in(new) as d:
+    with open_in(old, archive=old / "archive") as first, open_in(new) as d:
         first.close()
-        shutil.rmtree(old)
+        wait_until(lambda: noted_archive(shared / "data") == str(shared.resolve() / "archive"), "it knows the link")
         kill_node(shared / "data")
+        shutil.rmtree(old)
         d["n"] = 1
     assert dict(Archive(shared / "archive").at()) == {"n": 1}
     assert not old.exists()
+
+
+def test_a_new_start_forgets_where_the_archive_was(shared, old):
+    """A folder that is given as `archive=` is created, even if the last node had a link there."""
+    for number in (1, 2):
+        with open_shared(shared / "data", archive=old / "archive") as d:
+            d["n"] = number
+        assert dict(Archive(old / "archive").at()) == {"n": number}
+        shutil.rmtree(old)
+    assert dict(Archive(shared / "archive").at()) == {"n": 1}
 
 
 def test_an_archive_whose_link_and_folder_are_gone_falls_behind(tmp_path, shared, old, caplog):
@@ -132,18 +144,46 @@ def test_a_link_that_is_pointed_elsewhere_stops_the_very_next_write(tmp_path, ol
 
 
 def test_a_directory_is_renamed_behind_its_link(shared, old):
-    """The node starts again at the new path, and nothing is lost."""
+    """The node starts again at the new path, and nothing is lost. That doesn't count as a failure of the node."""
     with open_shared(old / "data", timeout=WITHIN) as d, d.lock("kept") as held:
-        d["n"] = 1
-        first_pid = node_pid(old / "data")
-        stop(first_pid)  # otherwise it might look between the two steps
-        (shared / "data").rename(shared / "moved")
-        (old / "data").unlink()
-        (old / "data").symlink_to(shared / "moved")
-        os.kill(first_pid, signal.SIGCONT)
-        assert d.increment("n") == 2
-        assert node_pid(old / "data") != first_pid and d.locks()[0].token == held.token
-    assert not (shared / "data").exists()
+        for number, name in enumerate(["moved", "moved again"], 1):
+            pid = node_pid(old / "data")
+            stop(pid)  # otherwise it might look between the steps
+            (old / "data").resolve().rename(shared / name)
+            (old / "data").unlink()
+            (old / "data").symlink_to(shared / name)
+            os.kill(pid, signal.SIGCONT)
+            assert d.increment("n") == number
+        assert d.locks()[0].token == held.token
+    assert sorted(os.listdir(shared)) == ["archive", "moved again", "tls"]
+
+
+def test_a_link_may_be_deleted_at_any_moment_of_the_check(shared, old):
+    """The files never count as lost."""
+    for name in ("replidict.db", "replidict.db-wal"):
+        (shared / "data" / name).touch()
+
+    def check_with_deletion_at(step):
+        link = FollowedPath(old / "data")
+        files = OpenFiles(link.resolved() / "replidict.db", link)
+        calls = count()
+
+        def profile(frame, event, argument):
+            if event == "c_call" and next(calls) == step:
+                (old / "data").unlink()
+
+        sys.setprofile(profile)
+        try:
+            files.check()
+        finally:
+            sys.setprofile(None)
+
+    for step in count():
+        check_with_deletion_at(step)
+        if (old / "data").exists():  # the check has ended before this step
+            break
+        (old / "data").symlink_to(shared / "data")
+    assert step > 10
 
 
 def lose_node(path):
