@@ -6,19 +6,19 @@ order when daylight saving time ends.
 
 from __future__ import annotations
 
-import datetime as dt
 import heapq
 import re
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, timedelta
 from zoneinfo import ZoneInfo
 
 from replidict.calls.arguments import seconds_of, text_of
+from replidict.fsm.values.real_dates import dt, real_value
 from replidict.options import Seconds
 from replidict.signals import reraise_signal
 from replidict.text import brief
 
-EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+EPOCH = dt.datetime(1970, 1, 1, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)
 
 SHORTEST = 0.001
@@ -50,7 +50,7 @@ class DueTimes:
         self.text = f"{self._cron} ({self.zone})" if self._every is None else f"every {_seconds_in(self._every)} s"
         """Describes the times for people. Schedules with the same text have the same times."""
 
-    def after(self, time: datetime) -> datetime:
+    def after(self, time: dt.datetime) -> dt.datetime:
         """Return the first due time that is later than `time`."""
         if self._every is not None:
             return EPOCH + ((time - EPOCH) // self._every + 1) * self._every
@@ -64,7 +64,7 @@ class DueTimes:
                 due = next(CronSim(f"{seconds} * * * * *", max(time, minute - timedelta.resolution)))
                 # This minute may have no due second left, or lie in the first of the two hours that autumn repeats.
                 if due < minute + MINUTE:
-                    return due
+                    return real_value(due)  # type: ignore[no-any-return]
         except CronSimError as error:
             raise ValueError(
                 f"cron={brief(self._cron)}: {str(error).lower()}. The fields are minute, hour, day of the month, month "
@@ -72,7 +72,7 @@ class DueTimes:
             ) from None
         raise ValueError(f"cron={brief(self._cron)}: no date matches this expression")
 
-    def latest(self, after: datetime, until: datetime) -> datetime | None:
+    def latest(self, after: dt.datetime, until: dt.datetime) -> dt.datetime | None:
         """Return the last due time that is later than `after` and not later than `until`, or None if there is none.
         This is a binary search, so years of missed times take only a few dozen steps."""
         latest_due = None
@@ -88,7 +88,7 @@ class DueTimes:
         return latest_due
 
 
-def _minutes(fields: list[str], start: datetime) -> Iterator[datetime]:
+def _minutes(fields: list[str], start: dt.datetime) -> Iterator[dt.datetime]:
     """Return the due times of five fields after the local time `start`, in order. Some earlier ones may come first."""
     from cronsim import CronSim
 
@@ -97,7 +97,7 @@ def _minutes(fields: list[str], start: datetime) -> Iterator[datetime]:
         return (each.astimezone(UTC) for each in CronSim(expression, start))
 
     # With `*`, cronsim loses times unless the clocks change by whole hours, on the hour. So it gets no zone.
-    def on_the_clock(fold: int) -> Iterator[datetime]:
+    def on_the_clock(fold: int) -> Iterator[dt.datetime]:
         repeated = start.replace(fold=fold).astimezone(UTC) - start.astimezone(UTC)
         for reading in CronSim(expression, start.replace(tzinfo=None) - max(repeated, timedelta())):
             if reading.year > start.year + 50:  # the clocks skip every match
@@ -113,7 +113,9 @@ def zone_in(text: str) -> dt.tzinfo:
     """Return the time zone that a `DueTimes.text` names, or UTC if it names none that this machine knows."""
     name = text.partition(" (")[2].removesuffix(")") or "UTC"
     try:
-        return (datetime.strptime(name, "UTC%z").tzinfo or UTC) if name.startswith(("UTC+", "UTC-")) else _zone_of(name)
+        if name.startswith(("UTC+", "UTC-")):
+            return dt.datetime.strptime(name, "UTC%z").tzinfo or UTC
+        return _zone_of(name)
     except ValueError:
         return UTC
 

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import logging
 from copy import copy as duplicate
-from datetime import UTC, datetime
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -32,6 +31,7 @@ from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import Touch
 from replidict.fsm.queues import DIGITS, is_numbered
 from replidict.fsm.values.codec import Codec
+from replidict.fsm.values.real_dates import dt
 from replidict.local_copy.calls import JOB_OVERHEAD, Prepared
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.waiting import Steps, Waiter
@@ -126,7 +126,7 @@ class ScheduleLoop:
         """Set this, and end the current wait, to make `until_due` return None."""
 
     @property
-    def next_run(self) -> datetime | None:
+    def next_run(self) -> dt.datetime | None:
         """The next due time in the schedule's zone, or None if the schedule has ended."""
         if self._has_ended:
             return None
@@ -136,8 +136,8 @@ class ScheduleLoop:
     def _has_ended(self) -> bool:
         return self.stopping or self._copy.failure is not None
 
-    def _now(self) -> datetime:
-        return datetime.fromtimestamp(self._copy.wall_clock(), UTC)
+    def _now(self) -> dt.datetime:
+        return dt.datetime.fromtimestamp(self._copy.wall_clock(), dt.UTC)
 
     def open(self, waiter: Waiter) -> Steps[None]:
         """Create the queue, and write the record if the schedule is new or has changed. If the cluster can't be
@@ -156,7 +156,7 @@ class ScheduleLoop:
                 raise
             self._note_error(error)
 
-    def until_due(self, waiter: Waiter) -> Steps[datetime | None]:
+    def until_due(self, waiter: Waiter) -> Steps[dt.datetime | None]:
         """Wait until a job must be put, and return its due time in the schedule's zone. Returns None if the schedule
         has ended."""
         if self._pause:
@@ -196,7 +196,7 @@ class ScheduleLoop:
         except ReplidictError as error:
             self._note_error(error)
 
-    def note_no_value(self, due: datetime, error: BaseException) -> None:
+    def note_no_value(self, due: dt.datetime, error: BaseException) -> None:
         """Log that the value of a job could not be made, once a minute for each kind of error. `until_due` will ask
         for it again after a backoff."""
         if (now := self._copy.clock()) >= self._quiet_until.get(type(error), now):
@@ -223,7 +223,7 @@ class ScheduleLoop:
     def _sleep_after_error(self) -> Steps[None]:
         return self._sleep(self._pause, until=self._times.after(self._now()))
 
-    def _sleep(self, seconds: float, until: datetime) -> Steps[None]:
+    def _sleep(self, seconds: float, until: dt.datetime) -> Steps[None]:
         """Sleep for `seconds`, or until the wall clock shows `until`, whichever comes first."""
         deadline = self._copy.clock() + seconds
         while not self._has_ended:

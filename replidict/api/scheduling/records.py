@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import Annotated, Any
 
 import msgspec
@@ -11,6 +10,7 @@ from replidict.api.scheduling.due_times import zone_in
 from replidict.errors import EncodingError
 from replidict.fsm.queues import SCHEDULES
 from replidict.fsm.values.codec import DEFAULT_CODEC, Codec, without_label
+from replidict.fsm.values.real_dates import dt
 from replidict.signals import ignoring
 
 FOLDER = SCHEDULES
@@ -22,7 +22,7 @@ RECORD_MAX = 4096
 YEARS = range(1900, 9000)
 """A value with a time in another year is no record. Calculating with such a time could overflow."""
 
-Time = Annotated[datetime, msgspec.Meta(tz=True)]
+Time = Annotated[dt.datetime, msgspec.Meta(tz=True)]
 
 
 class ScheduleRecord(msgspec.Struct, frozen=True):

@@ -7,7 +7,6 @@ and two aware datetimes are equal if they are the same instant.
 from __future__ import annotations
 
 import dataclasses
-import datetime as dt
 import re
 from collections import deque
 from collections.abc import Mapping, Set
@@ -17,6 +16,7 @@ from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
 from replidict.calls.typed.plain_data import SCALARS, SEQUENCES, at, defaults_of, field_names, fields_of, is_model
+from replidict.fsm.values.real_dates import dt, is_fake, real_value
 from replidict.signals import ignoring
 from replidict.text import brief
 
@@ -67,6 +67,8 @@ def differences(value: Any, back: Any, is_default: bool = False) -> list[Differe
             return _of_items(value, back, is_default)
         if isinstance(value, Mapping) and isinstance(back, Mapping):
             return _of_mapping(value, back, is_default)
+        if is_fake(kind) or is_fake(back_kind):
+            return differences(real_value(value), real_value(back), is_default)
         if kind is back_kind:
             return _of_object(value, back)
         if value == back:  # for instance, 1 in a float field
@@ -227,7 +229,7 @@ def _missing_class(kinds: list[type], back_kinds: list[type]) -> type | None:
     if not back_kinds:
         return None
     for kind in set(kinds) - SCALARS:
-        if not any(_is_same_class(kind, other) for other in set(back_kinds)):
+        if not is_fake(kind) and not any(_is_same_class(kind, other) for other in set(back_kinds)):
             return kind
     return None
 
