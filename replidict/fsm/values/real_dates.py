@@ -6,7 +6,6 @@ does so in the globals of every module. So use `dt.datetime` where it is needed,
 
 from __future__ import annotations
 
-import _datetime
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -26,7 +25,9 @@ def real_class(kind: type) -> type:
 if TYPE_CHECKING:
     import datetime as dt
 else:
-    dt = SimpleNamespace(**vars(_datetime))  # `mock.patch("datetime.date")` doesn't reach the module in C
+    import _datetime  # the module in C, which `mock.patch("datetime.date")` leaves alone
+
+    dt = SimpleNamespace(**vars(_datetime))
     dt.date = real_class(dt.date)  # time may be frozen during this import
     dt.datetime = real_class(dt.datetime)
 
