@@ -144,7 +144,7 @@ class Bulkhead:
     """A thread pool with a limited number of threads and a limited queue. Use it only in the event loop's thread."""
 
     def __init__(self, name: str, threads: int, waiting: int) -> None:
-        self._pool = Workers(f"replidict http {name}", threads)
+        self._pool = Workers(f"replidict http {name}", threads, calls_program=True)  # its codec
         self._room = threads + waiting
         self._places = Shares()
 

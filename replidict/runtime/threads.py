@@ -238,11 +238,20 @@ def _has_begun_anyway(thread: threading.Thread) -> bool:
 class OwnThread:
     """One thread of this package."""
 
-    def __init__(self, target: Callable[[], object], name: str) -> None:
+    def __init__(self, target: Callable[[], object], name: str, *, calls_program: bool = False) -> None:
+        """`calls_program` says that the thread runs a function of the program, which may have a breakpoint."""
         self._target = target
+        self._calls_program = calls_program
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._mark_for_debuggers(self._thread)
         self._to_start = deque([self._thread])  # emptied by the caller that starts the thread
         self._over = Latch()
+
+    def _mark_for_debuggers(self, thread: threading.Thread) -> None:
+        """At a breakpoint, the debuggers of VS Code and PyCharm suspend all threads that lack this mark. But they also
+        ignore the breakpoints in a thread that has it."""
+        if not self._calls_program:
+            thread.pydev_do_not_trace = True  # type: ignore[attr-defined]
 
     def start(self) -> None:
         """Start the thread, unless it has already been started. Raises `RuntimeError` if no thread can be started. The
@@ -281,6 +290,8 @@ class OwnThread:
         leave_signals_to_others()
         ident = get_ident()
         _names[ident] = self._thread.name
+        # If a node's thread has started this one, a debugger has made an object of its own for it.
+        self._mark_for_debuggers(getattr(threading, "_active", {}).get(ident, self._thread))
         try:
             self._target()
         finally:
@@ -411,9 +422,10 @@ class Call(Generic[Returned]):
 class CallInThread(Call[Returned]):
     """Runs a call in a dedicated thread, because it may block for a long time."""
 
-    def __init__(self, function: Callable[[], Returned], name: str) -> None:
+    def __init__(self, function: Callable[[], Returned], name: str, *, calls_program: bool = False) -> None:
+        """`calls_program` is as for `OwnThread`."""
         super().__init__(function)
-        self._thread = OwnThread(self.run, name)
+        self._thread = OwnThread(self.run, name, calls_program=calls_program)
         try:
             self._thread.start()
         except RuntimeError:
@@ -456,8 +468,10 @@ NO_THREAD = "this node can't start another thread: try again"
 class Workers:
     """A limited number of threads for one kind of work. Any thread or signal handler may use it."""
 
-    def __init__(self, name: str, threads: int) -> None:
+    def __init__(self, name: str, threads: int, *, calls_program: bool = False) -> None:
+        """`calls_program` is as for `OwnThread`."""
         self._name = name
+        self._calls_program = calls_program
         self._free = list(range(threads))  # the unused thread numbers
         self._work: OrderedDict[Hashable, Callable[[], object]] = OrderedDict()
         self._wakeups: SimpleQueue[None] = SimpleQueue()  # one item for each queued job, to wake a thread
@@ -495,7 +509,7 @@ class Workers:
         except IndexError:
             return True
         # A daemon thread, so that a blocked job can't keep the program from exiting.
-        thread = OwnThread(lambda: self._run(number), self._name)
+        thread = OwnThread(lambda: self._run(number), self._name, calls_program=self._calls_program)
         self._threads[number] = thread
         try:
             thread.start()

@@ -175,7 +175,8 @@ class _LeaderSearch:
             self._lookup = None
             self._next_lookup_at = clock() + LOOKUP_PAUSE
         if self._source is not None and self._lookup is None and clock() >= self._next_lookup_at:
-            self._lookup = CallInThread(partial(resolve, self._source, own_address), f"{OWN_THREADS}discover")
+            look_up = partial(resolve, self._source, own_address)
+            self._lookup = CallInThread(look_up, f"{OWN_THREADS}discover", calls_program=True)
         return sorted(self._addresses - {own_address})
 
     def _ask_one(self, address: str, question: RepairQuestion) -> RepairVerdict:

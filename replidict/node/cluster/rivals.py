@@ -64,7 +64,7 @@ class RivalCheck:
     def run(self) -> None:
         """Raise `RemovedError` if there is a rival, unless it gives up or loses its majority within a moment."""
         if self._lookup is None or self._lookup.done():
-            self._lookup = CallInThread(self._look_up, f"{OWN_THREADS}discover")
+            self._lookup = CallInThread(self._look_up, f"{OWN_THREADS}discover", calls_program=True)
         if self._lookup.wait(self._wait):
             self._lookup.result()
         rivals = self._ask_all(self._addresses, keep=self._is_rival)

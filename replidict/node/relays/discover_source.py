@@ -66,7 +66,7 @@ class Lookups:
             first_delay, longest_delay = REPEAT_LOOKUP_AFTER
             doublings = min(len(self._calls), 30)  # one for each lookup that hangs, capped to avoid an overflow
             self._repeat_at = clock() + min(first_delay * 2**doublings, longest_delay)
-            self._calls.append(CallInThread(self._look_up, f"{OWN_THREADS}discover"))
+            self._calls.append(CallInThread(self._look_up, f"{OWN_THREADS}discover", calls_program=True))
 
         # Wait until any lookup has finished. Take the newest such one, and abandon the others.
         deadline = clock() + LOOKUP_TIMEOUT

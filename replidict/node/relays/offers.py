@@ -31,7 +31,7 @@ class Offer:
         self._answer = answer
         self._stopped = False
         self._sock: socket.socket | None = None
-        self.thread = OwnThread(self._run, f"{OWN_THREADS}relay")
+        self.thread = OwnThread(self._run, f"{OWN_THREADS}relay", calls_program=True)
         self.thread.start()
 
     def stop(self) -> None:

@@ -168,7 +168,7 @@ class NodeStart:
         request = msg.encode(msg.OfferDiscover())
         if frame(request) in self._output:
             self._output = self._output.replace(frame(request), b"")
-            self._lookup = CallInThread(partial(self._discover, request), f"{OWN_THREADS}discover")
+            self._lookup = CallInThread(partial(self._discover, request), f"{OWN_THREADS}discover", calls_program=True)
         if self._lookup is not None and self._lookup.done():
             lookup = self._lookup
             self._lookup = None
