@@ -92,6 +92,7 @@ def test_a_member_stores_the_same_under_any_patch(logs, unpatched):
     """Each class and function of the standard library that `fsm/` uses is replaced in turn."""
     used = used_from_the_standard_library()
     assert {("datetime", "datetime"), ("uuid", "UUID"), ("heapq", "heappush")} <= set(used)
+    used.remove(("collections.abc", "ItemsView"))  # from Python 3.13 on, replacing it breaks `Mapping.items` itself
     used += [("math", "isnan"), ("math", "isfinite")]
     for module, name in used:
         with mock.patch.object(import_module(module), name, Stub):
