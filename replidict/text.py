@@ -70,3 +70,9 @@ def text_or_bytes(data: bytes) -> str | bytes:
         return data.decode()
     except UnicodeDecodeError:
         return data
+
+
+def without_contents(collection: object) -> str:
+    """The `__sentry_repr__` of a class that holds entries. Without that method, sentry-sdk lists every mapping among
+    the variables of a traceback. Its report would show other users' entries, and might wait for the cluster."""
+    return f"<{type(collection).__name__}>"

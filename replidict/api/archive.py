@@ -28,7 +28,7 @@ from replidict.storage.archive.replay import Replay, best_state, check_when, rea
 from replidict.storage.archive.sources import Contents
 from replidict.storage.archive.urls import place_at
 from replidict.storage.schema import NUMBERS_PER_SECOND
-from replidict.text import brief, counted
+from replidict.text import brief, counted, without_contents
 
 logger = Logger(__name__)
 
@@ -53,6 +53,8 @@ class Version(NamedTuple):
 
 class Past(Mapping[Any, Any]):
     """The whole dict as it was at one revision: a read-only mapping, which `Archive.at` returns."""
+
+    __sentry_repr__ = without_contents
 
     def __init__(self, state: Replay, decode: Callable[[object, bytes], Any]) -> None:
         self._state = state

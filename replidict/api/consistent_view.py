@@ -27,6 +27,7 @@ from replidict.calls.lost_changes import check_read, note_update
 from replidict.messages.effects import Row
 from replidict.messages.queries import Find
 from replidict.options import Seconds
+from replidict.text import without_contents
 
 if TYPE_CHECKING:
     from replidict.api.core import Pairs
@@ -62,6 +63,8 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
         ('alice', 'alice', ('c901', 'bob'))
         >>> sessions.clear()
     """
+
+    __sentry_repr__ = without_contents
 
     _instead = "open the dict there as well and call with_consistency(), or send copy(), a plain dict"
 
@@ -307,6 +310,8 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
 
 class _CatchingUp(MappingView, Generic[T]):
     """The keys, values or pairs of a `ConsistentView`. `current` catches up, and returns those of the dict."""
+
+    __sentry_repr__ = without_contents
 
     def __init__(self, view: Mapping[Any, Any], current: Callable[[], Collection[T]]) -> None:
         super().__init__(view)

@@ -85,7 +85,7 @@ _Located: TypeAlias = tuple[str, Item, int | None, int]
 """A key, its item, and when it expires on the cluster's clock and by the wall clock."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False)  # error reports would show the contents of `d`
 class Lookup:
     """A read for a thread or a coroutine. `linearizable` and `timeout` are as for `ReplicatedDict.get`."""
 
@@ -197,7 +197,7 @@ def _lookup_result(core: DictCore[str, Any], located: list[_Located]) -> Found:
     }
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False)  # as for `Lookup`
 class DatedWrites:
     """Writes whose `ttl` also ends by this machine's wall clock (see `commands.Dated`). Otherwise they are like the
     dict's methods of the same name. Those with an additional "a" are for coroutines."""

@@ -148,6 +148,7 @@ class ReadSet:
         item = machine.find(key)
         if item is None:
             self._count_expired_as_written(readable)
+        del readable  # an error report would list its entries
         if self._was_visible(key, item) or self._is_current():
             return item
         if self._outdated is None:
@@ -259,12 +260,13 @@ class ReadSet:
         revision, pairs = self._keyspace.pairs(prefix, after, limit, reverse)
         # Reading a page can take a while, so check only afterwards that the earlier reads saw the same state.
         is_same_state = revision == self.revision == machine.revision and machine.readable is self._readable
-        if not is_same_state:
+        if not is_same_state and (self.whole or self._seen):
+            del readable  # an error report would list its entries
             if self.whole:  # an earlier read has relied on the old state of all keys
                 self._abort()
-            if self._seen:  # the earlier reads of single keys may still be valid
-                self.everything("")  # check them against a copy of the dict, which writers can't disturb
-                return self._page_of_copy(prefix, after, limit, reverse)
+            # The earlier reads of single keys may still be valid.
+            self.everything("")  # check them against a copy of the dict, which writers can't disturb
+            return self._page_of_copy(prefix, after, limit, reverse)
         self.revision = revision
         self._readable = readable
         self.whole = True
@@ -283,13 +285,14 @@ class ReadSet:
         is_first = not self.has_read
         readable = self._machine.readable
         revision, pairs = self._keyspace.pairs(prefix, after, limit, reverse)
-        last_of_full_page = pairs[-1][0] if len(pairs) == limit else None
-        key_range = _range_of_page(prefix, after, last_of_full_page, reverse)
-        self._record_range(key_range, [item for _, item in pairs])
         if is_first:  # the first read decides which state the transaction sees
             self.revision = revision
             self._readable = readable
-        else:
+        del readable  # an error report would list its entries
+        last_of_full_page = pairs[-1][0] if len(pairs) == limit else None
+        key_range = _range_of_page(prefix, after, last_of_full_page, reverse)
+        self._record_range(key_range, [item for _, item in pairs])
+        if not is_first:
             self._confirm_range(key_range, revision if limit is None else None)
         if not is_storable(key_range):  # a command can't contain this range
             self._depend_on_whole()

@@ -51,8 +51,8 @@ def check_values(
         return seconds
 
     def overwritten() -> Steps[list[Item]]:
-        items = yield from keyspace.finding(waiter, [*suspects], seconds)
-        old_and_new = [(items.get(canonical_key(key)), data) for key, data in suspects.items()]
+        item_of = yield from keyspace.finding(waiter, [*suspects], seconds)
+        old_and_new = [(item_of(canonical_key(key)), data) for key, data in suspects.items()]
         return [item for item, data in old_and_new if item is not None and item.value != data]
 
     return (yield from check_items(waiter, keyspace, overwritten, seconds, refuse=refuse))

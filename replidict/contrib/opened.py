@@ -66,7 +66,7 @@ class Source:
     timeout: float
 
 
-@dataclass
+@dataclass(repr=False)  # error reports would show the contents of `d`
 class _Shared:
     """A dict that adapters share."""
 

@@ -29,8 +29,9 @@ from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 from replidict.testing import Cluster
 from replidict.testing.cluster import free_addresses
 from tests.support.adapters import django_cache
-from tests.support.clusters import QUICK, alone, wait_until
+from tests.support.clusters import QUICK, alone, set_timeout, wait_until
 from tests.support.command import stdout_of
+from tests.support.error_reports import MARKER, OTHERS, leaks_of
 from tests.support.internals import copy_of
 from tests.support.wire import SECRET
 
@@ -201,6 +202,25 @@ def test_an_outage_delays_a_request_only_for_the_timeout_of_the_limits(uncopied)
         with pytest.raises(ReadTimeout):
             run_if_coroutine(limiter.test(ONCE))
     assert time.monotonic() - started < 30
+
+
+def test_error_reports_have_no_other_entries(tmp_path):
+    """Sentry's report of a call that fails in an outage has only what that call has asked for."""
+    with Cluster(2) as cluster:
+        d = cluster[0]
+        d.update(OTHERS)
+        for cache_in in django_cache, ReplidictCache, key_value_cache:
+            cache_in(d).set(MARKER, MARKER, 600)
+        cluster.kill(1)
+        set_timeout(d, 0.02)
+        calls = []
+        for cache in django_cache(d), ReplidictCache(d), key_value_cache(d):
+            calls += [partial(cache.get, "key"), partial(cache.set, "key", 1, 600), partial(cache.delete, "key")]
+        for limiter in limiters(d, timeout=0.02).values():
+            calls.append(lambda limiter=limiter: run_if_coroutine(limiter.hit(ONCE)))
+        calls.append(partial(scheduler_on(d).add_job, "os:getpid", "interval", hours=1))
+        for call in calls:
+            assert not leaks_of(call), call
 
 
 # -- keys -------------------------------------------------------------------------------------------------------------
