@@ -248,8 +248,8 @@ class OwnThread:
         self._over = Latch()
 
     def _mark_for_debuggers(self, thread: threading.Thread) -> None:
-        """At a breakpoint, the debuggers of VS Code and PyCharm suspend all threads that lack this mark. But they also
-        ignore the breakpoints in a thread that has it."""
+        """At a breakpoint, the debugger pydevd, which VS Code uses, suspends all threads that lack this mark. But it
+        also ignores the breakpoints in a thread that has it."""
         if not self._calls_program:
             thread.pydev_do_not_trace = True  # type: ignore[attr-defined]
 
