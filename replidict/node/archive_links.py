@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 from typing_extensions import override
 
 from replidict.runtime.symlinks import FollowedPath
 from replidict.runtime.threads import HelperThread
-from replidict.storage.archive.node_files import note_archive, noted_archive
+from replidict.storage.archive.node_files import note_archive, note_routes, noted_routes
 from replidict.storage.archive.urls import is_url
 from replidict.storage.directory import Directory
 
@@ -19,40 +20,45 @@ JOIN_WITHIN = 0.5
 """How long closing a node waits for the thread, in seconds. The archive's file system may hang."""
 
 
-def archive_folder(location: str | None, directory: Directory, *, may_be_restart: bool) -> FollowedPath | None:
+def archive_folder(location: str | None, directory: Directory, *, shared: bool) -> FollowedPath | None:
     """Return the path of a node's archive, or None if it has no archive or that is at a URL.
 
-    A node that its programs restart gets the settings of the last one, whose links may have been deleted. It then uses
-    the location that the last node has noted. A program that starts a node afresh first replaces that note.
+    A shared node may be restarted with the settings of the last one, after their links were deleted. So it goes on with
+    the routes that the last node has noted.
     """
     if location is None or is_url(location):
         return None
-    noted = noted_archive(directory.path) if may_be_restart else None
-    if noted is None or noted == location or is_url(noted):
-        return FollowedPath(Path(location))
-    return FollowedPath(Path(location), last_resolved=Path(noted))
+    return FollowedPath(Path(location), noted_routes(directory.path, location) if shared else [])
 
 
 class ArchiveLinks(HelperThread):
-    """The thread that learns where the links lead before they are deleted. It notes that location in the node's
-    directory, for `recover` and for a restart of the node."""
+    """The thread that learns where the links lead before they are deleted. It keeps the archive's location in the
+    node's directory valid for `recover`. For a shared node, it also notes the routes there."""
 
-    def __init__(self, archive: FollowedPath, directory: Directory) -> None:
+    def __init__(self, archive: FollowedPath, directory: Directory, *, shared: bool) -> None:
         super().__init__(self._repeat, "archive links")
         self._archive = archive
         self._directory = directory
+        self._is_shared = shared
+        self._noted_location = archive.given
 
     def _repeat(self) -> None:
-        noted = None
-        while True:
-            location = self._archive.resolved()
-            # The node may have been closed meanwhile, or have lost its directory.
-            if location != noted and self._directory.lock.holds(self._directory.path):
-                note_archive(self._directory.path, str(location))
-                noted = location
-            has_links = location != self._archive.given
-            if not has_links or self._stopping.wait(POLL_INTERVAL):
+        while self._archive.resolved() != self._archive.given:  # otherwise there is no link
+            self._note(self._archive.current())
+            if self._stopping.wait(POLL_INTERVAL):
                 return
+        self._note(self._archive.given)
+
+    def _note(self, location: Path) -> None:
+        path = self._directory.path
+        if not self._directory.lock.holds(path):  # the node has been closed meanwhile, or has lost its directory
+            return
+        if location != self._noted_location:
+            note_archive(path, str(location))
+            self._noted_location = location
+        if self._is_shared and len(self._archive.routes) > 1:
+            with suppress(OSError):  # the node reports a full disk, and the next round tries again
+                note_routes(path, str(self._archive.given), self._archive.routes)
 
     @override
     def join(self, timeout: float | None = None) -> bool:

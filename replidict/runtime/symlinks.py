@@ -17,6 +17,7 @@ from __future__ import annotations
 import os
 import stat
 from collections import deque
+from collections.abc import Sequence
 from pathlib import Path
 
 LINKS_MAX = 64
@@ -29,16 +30,15 @@ class FollowedPath:
     A *route* is a path to the same place with some of the links resolved.
     """
 
-    def __init__(self, given: Path, last_resolved: Path | None = None) -> None:
-        """`last_resolved` is where the path last led for an earlier process, if this one continues its work.
+    def __init__(self, given: Path, routes: Sequence[Path] = ()) -> None:
+        """`routes` are those that an earlier process had for this path, if this one continues its work.
 
-        This doesn't access the file system, which may hang. So no link is remembered until the first use.
+        This doesn't access the file system, which may hang. So no link is learned until the first use.
         """
         self.given = given
-        self._last_resolved = last_resolved
-        self._routes: list[Path] = []  # to the last link in the given path. Each has one more link resolved
-        self._rest = Path()  # what follows that link. It need not exist
-        self._route = given  # the route that was last used
+        self.routes = [*routes]
+        """The routes to the last link in the given path. Each has one more link resolved."""
+        self._route = routes[0] if routes else given  # the one that was last used
 
     def current(self) -> Path:
         """Return the given path or, while a link in it is missing, a path to where it last led."""
@@ -46,7 +46,7 @@ class FollowedPath:
         return route / self._rest
 
     def resolved(self) -> Path:
-        """Return `current` without links. So it stays valid if one is deleted just afterwards."""
+        """Return `current` without links, which stays valid if one of them is deleted just afterwards."""
         _, target = self._follow()
         return target / self._rest
 
@@ -55,9 +55,17 @@ class FollowedPath:
         _, target = self._follow()
         return not os.path.exists(target)
 
+    @property
+    def _rest(self) -> Path:
+        """What follows the last link. It need not exist."""
+        return self.given.relative_to(self.routes[0])
+
     def _follow(self) -> tuple[Path, Path]:
         """Return the first route that leads somewhere, and the same place without links."""
-        known = self._routes or self._first_routes()
+        if not self.routes:
+            self._route = _last_link(self.given)
+            self.routes = [self._route]
+        known = self.routes
         for number, route in enumerate(known):
             routes = _routes_from(route)
             target = routes[-1]
@@ -65,20 +73,9 @@ class FollowedPath:
             was_pointed_elsewhere = target not in known
             if was_pointed_elsewhere or (_is_real(target) and os.path.exists(route)):
                 self._route = route
-                self._routes = known[:number] + routes
+                self.routes = known[:number] + routes
                 return route, target
-        self._routes = known
         return self._route, known[-1]
-
-    def _first_routes(self) -> list[Path]:
-        """Return the routes that are known before the first use."""
-        if self._last_resolved is not None and not os.path.exists(self.given):
-            routes = _routes_from(self.given)
-            if routes[-1] != self._last_resolved:  # a link was deleted before this process could see it
-                return [*routes, self._last_resolved]
-        self._route = _last_link(self.given)
-        self._rest = self.given.relative_to(self._route)
-        return [self._route]
 
 
 def _is_real(path: Path) -> bool:

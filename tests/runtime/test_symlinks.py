@@ -54,6 +54,7 @@ CASES = {
     "its target is deleted": (FILES, [delete("shared/1")], FILES, None),
     "both are deleted": (FILES, [delete("releases/a"), delete("shared/1")], "shared/live", None),
     "a folder behind it is yet to be made": (f"{FILES}/new", [delete("releases/a")], "shared/live/new", "shared/1/new"),
+    "its link is pointed elsewhere": (f"{FILES}/new", [link("shared/live", "2")], f"{FILES}/new", "shared/2/new"),
     "a deploy": ("current/files", [link("current", "releases/b"), delete("releases/a")], "current/files", "shared/1"),
     "during a deploy": ("current/files", [delete("current")], FILES, "shared/1"),
     "through ..": ("releases/a/../../shared/2", [delete("releases/a")], "shared/2", "shared/2"),
@@ -62,34 +63,19 @@ CASES = {
 """The given path, what happens to the site, and then the current and the resolved path."""
 
 
+@pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize(("given", "changes", "current", "resolved"), CASES.values(), ids=CASES)
-def test_where_a_path_leads(root, given, changes, current, resolved):
-    """The path is used before each change."""
+def test_where_a_path_leads(root, given, changes, current, resolved, is_restarted):
+    """The path is used before each change. A process that gets its routes afterwards finds the same place."""
     path = FollowedPath(root / given)
     for change in changes:
         path.current()
         change()
-    assert path.current() == root / current
+    if is_restarted:
+        path = FollowedPath(root / given, path.routes)
+    assert path.current() == root / current or (is_restarted and resolved is None)
     assert path.is_dangling() == (resolved is None)
     assert resolved is None or path.resolved() == root / resolved
-
-
-@pytest.mark.parametrize(
-    ("changes", "resolved", "is_dangling"),
-    [
-        ([], "shared/1", False),
-        ([link("shared/live", "2")], "shared/2", False),
-        ([delete("releases/a")], "shared/1", False),
-        ([delete("shared/1")], "shared/1", True),
-        ([delete("releases/a"), delete("shared/1")], "shared/1", True),
-    ],
-)
-def test_a_path_can_continue_from_an_earlier_process(root, changes, resolved, is_dangling):
-    """Where it led for that process counts only if the path now leads nowhere."""
-    for change in changes:
-        change()
-    path = FollowedPath(root / FILES, last_resolved=root / "shared/1")
-    assert (path.resolved(), path.is_dangling()) == (root / resolved, is_dangling)
 
 
 def test_each_path_has_its_own_memory(root):

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from replidict.errors import StorageError
 from replidict.messages.copy_messages import NodeSettings
 from replidict.security import TLS, TLS_FILES, TlsFiles
+from replidict.storage.archive.urls import is_url
 from replidict.storage.directory import Directory, has_node
 from replidict.storage.lost_files import refuse_if_lost
 
@@ -23,7 +24,8 @@ class Restart:
     """Prepares the restarts of one open dict's node."""
 
     def __init__(self, own_settings: NodeSettings) -> None:
-        """`own_settings` are the program's, whose certificate files replace those that no longer exist."""
+        """`own_settings` are the program's, whose paths replace those that no longer exist."""
+        self._own_archive = own_settings.archive
         self._own_tls = None
         if own_settings.tls is not None:
             self._own_tls = TlsFiles(TLS(**own_settings.tls))
@@ -41,10 +43,16 @@ class Restart:
                 _refuse_if_empty(path)  # a deploy may have changed the path meanwhile
             elif not has_node(path):
                 directory.new_identity()  # makes the node wait for its cluster, instead of creating another
+                settings = replace(settings, archive=self._archive(settings.archive))
             return directory, replace(settings, tls=self._tls(settings.tls))
         except BaseException:
             directory.close()
             raise
+
+    def _archive(self, archive: str | None) -> str | None:
+        """Return the archive for a node that has lost its files, and with them the routes to a folder."""
+        is_missing = archive is not None and not is_url(archive) and not os.path.exists(archive)
+        return self._own_archive if is_missing and self._own_archive is not None else archive
 
     def _tls(self, tls: dict[str, Any] | None) -> dict[str, Any] | None:
         """Return the arguments for `TLS`, with the program's own file for each one that is missing."""

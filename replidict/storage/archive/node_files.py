@@ -2,7 +2,8 @@
 
 `snapshots/` has the automatic snapshots. `history/ID/` has the segments of the log, and the file `committed`. The
 newest entries are only in the node's Raft log. `ID` is the node's first id, so that the history of an earlier node in
-the same directory is never continued. The file `archive-location` says where the node uploads to.
+the same directory is never continued. The file `archive-location` says where the node uploads to, and
+`archive-links` where the symbolic links in that path lead.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from replidict.storage import schema, snapshot
 from replidict.storage.archive.files import SegmentFile, SnapshotFile, format_time, listing, parse_time, read_segment
 from replidict.storage.archive.places import Folder
 from replidict.storage.archive.urls import without_credentials
-from replidict.storage.atomic_files import connected, private
+from replidict.storage.atomic_files import connected, private, remove
 from replidict.storage.damage import FAILURES, is_io_error
 from replidict.storage.write_ahead_log import immutable_uri
 
@@ -33,6 +34,7 @@ HISTORY = "history"
 COMMITTED = "committed"
 
 LOCATION = "archive-location"
+ROUTES = "archive-links"
 
 EXTRA = "-extra"
 """Marks a snapshot that was taken only for the history, and that may be deleted when the disk gets full."""
@@ -66,6 +68,30 @@ def noted_archive(directory: Path) -> str | None:
         return os.fsdecode((directory / LOCATION).read_bytes()) or None
     except OSError:
         return None
+
+
+def note_routes(directory: Path, location: str, routes: list[Path]) -> None:
+    """Record the `FollowedPath.routes` to the archive that was given as `location`. Raises `OSError`."""
+    if noted_routes(directory, location) != routes:
+        content = "\0".join([location, *map(str, routes)])
+        Folder(directory).write(ROUTES, os.fsencode(content))
+
+
+def noted_routes(directory: Path, location: str) -> list[Path]:
+    """Return what `note_routes` has recorded, if that was for this archive."""
+    try:
+        content = (directory / ROUTES).read_bytes()
+    except OSError:
+        return []
+    noted_location, *routes = os.fsdecode(content).split("\0")
+    is_for_location = noted_location == location and bool(routes) and Path(location).is_relative_to(routes[0])
+    return [*map(Path, routes)] if is_for_location else []
+
+
+def forget_routes(directory: Path, location: str) -> None:
+    """Remove what `note_routes` has recorded for this archive."""
+    if noted_routes(directory, location):
+        remove(directory / ROUTES)
 
 
 def automatic_name(revision: int, seconds: float, extra: bool) -> str:

@@ -18,7 +18,7 @@ import replidict
 from replidict import TLS, Archive, ReplicatedDict, StorageError
 from replidict.runtime.symlinks import FollowedPath
 from replidict.security import security_for
-from replidict.storage.archive.node_files import noted_archive
+from replidict.storage.archive.node_files import note_routes, noted_archive, noted_routes
 from replidict.storage.directory_lock import is_locked
 from replidict.storage.lost_files import OpenFiles
 from tests.support.clusters import QUICK, free_addresses, in_a_program, wait_until
@@ -90,7 +90,7 @@ def test_a_later_release_restarts_the_node(shared, old):
 
     with open_in(old, archive=old / "archive") as first, open_in(new) as d:
         first.close()
-        wait_until(lambda: noted_archive(shared / "data") == str(shared.resolve() / "archive"), "it knows the link")
+        wait_until(lambda: noted_routes(shared / "data", str(old / "archive")), "the node knows the link")
         kill_node(shared / "data")
         shutil.rmtree(old)
         d["n"] = 1
@@ -106,6 +106,26 @@ def test_a_new_start_forgets_where_the_archive_was(shared, old):
         assert dict(Archive(old / "archive").at()) == {"n": number}
         shutil.rmtree(old)
     assert dict(Archive(shared / "archive").at()) == {"n": 1}
+
+
+def test_a_restart_with_another_archive_uses_that(tmp_path, shared, old):
+    """The routes that a node has noted count only for the same `archive=`."""
+    with open_shared(shared / "data", archive=tmp_path / "new" / "archive") as d:
+        note_routes(shared / "data", str(old / "archive"), [old / "archive", shared / "archive"])
+        kill_node(shared / "data")
+        d.set("n", 1, timeout=WITHIN)
+    assert not os.listdir(shared / "archive") and dict(Archive(tmp_path / "new" / "archive").at()) == {"n": 1}
+
+
+def test_recover_is_told_the_link_for_as_long_as_that_exists(tmp_path, shared, old, monkeypatch):
+    """It may be pointed elsewhere while the node is stopped."""
+    monkeypatch.setattr("replidict.node.archive_links.POLL_INTERVAL", 0.02)
+    with ReplicatedDict(tmp_path / "d", archive=old / "archive", options=OFTEN) as d:
+        d["n"] = 1
+        archived(d, shared / "archive")
+        assert noted_archive(tmp_path / "d") == str(old / "archive")
+        shutil.rmtree(old)
+        wait_until(lambda: noted_archive(tmp_path / "d") == str(shared.resolve() / "archive"), "the target is noted")
 
 
 def test_an_archive_whose_link_and_folder_are_gone_falls_behind(tmp_path, shared, old, caplog):
@@ -212,16 +232,20 @@ def open_discovering(tmp_path, addresses, number, **how):
     return ReplicatedDict(tmp_path / f"n{number}", options=QUICK, timeout=WITHIN, **how)
 
 
-def test_a_member_gets_its_data_back_from_its_cluster(tmp_path):
-    """With `discover=`, an open dict may start a node in an empty directory."""
+def test_a_member_gets_its_data_back_from_its_cluster(tmp_path, shared, old):
+    """With `discover=`, an open dict may start a node in an empty directory. That node knows nothing of deleted links,
+    so it gets the program's own archive."""
     addresses = free_addresses(3)
     with ExitStack() as stack:
-        d = stack.enter_context(open_discovering(tmp_path, addresses, 0, share=True))
+        with open_discovering(tmp_path, addresses, 0, share=True, archive=old / "archive"):
+            d = stack.enter_context(open_discovering(tmp_path, addresses, 0, share=True, archive=shared / "archive"))
         other, _ = (stack.enter_context(open_discovering(tmp_path, addresses, number)) for number in (1, 2))
         other["n"] = 100
         wait_until(lambda: sum(member.voter for member in other.members()) == 3, "all three vote")
+        shutil.rmtree(old)
         lose_node(tmp_path / "n0")
         assert d.increment("n") == 101
+        assert noted_archive(tmp_path / "n0") == str(shared / "archive")
 
 
 def test_a_member_that_has_lost_its_files_creates_no_cluster(tmp_path):
