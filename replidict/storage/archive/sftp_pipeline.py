@@ -26,6 +26,8 @@ CHUNK_BYTES = 32 * 1024
 _FIRST_ID = 2**30  # far from the ids of paramiko's requests, which count from 1
 _NO_ATTRIBUTES = 0
 
+_request_numbers = itertools.count()  # shared, because the late answers to a listing can reach the next pipeline
+
 _ERRNOS = {sftp.SFTP_NO_SUCH_FILE: errno.ENOENT, sftp.SFTP_PERMISSION_DENIED: errno.EACCES}
 
 
@@ -71,12 +73,15 @@ class Pipeline:
         """At most `limit` requests are open at a time."""
         self._channel = channel
         self._limit = limit
-        self._ids = itertools.count(_FIRST_ID)
+        self._open_ids: set[int] = set()
         self._answers: dict[int, _Answer] = {}  # by id, because they may come in any order
-        self.open_requests = 0
-        """How many requests await their answers. If a transfer leaves any, the channel must not be used again."""
         self.has_overlapped = False
         """Whether several requests have been open at once."""
+
+    @property
+    def open_requests(self) -> int:
+        """How many requests await their answers. If a transfer leaves any, the channel must not be used again."""
+        return len(self._open_ids)
 
     def upload(self, source: BinaryIO, path: str) -> None:
         """Create a file. Returns only if the server has answered every write, and the close, with success."""
@@ -113,18 +118,18 @@ class Pipeline:
         """Return what is in a folder, by name."""
         handle = _handle_in(self._ask(_request(sftp.CMD_OPENDIR, path)))
         found: dict[str, Attributes] = {}
-        has_ended = False
-
-        def requests() -> Iterator[_Request]:
-            while not has_ended:
-                yield _request(sftp.CMD_READDIR, handle)
-
-        for answer in self._ask_all(requests()):
+        for answer in self._ask_all(itertools.repeat(_request(sftp.CMD_READDIR, handle))):
             if answer.has_status(sftp.SFTP_EOF):
-                has_ended = True
-            elif answer.kind == sftp.CMD_NAME or not has_ended:  # a server may refuse to read past the end
-                found.update(_parse_names(answer.expect(sftp.CMD_NAME)))
+                break
+            found.update(_parse_names(answer.expect(sftp.CMD_NAME)))
+
+        # The requests that are still open read past the end. A server may refuse or drop those, so only the close is
+        # waited for. If the server has carried them out in another order, some of them have got names by then.
         self._ask(_request(sftp.CMD_CLOSE, handle))
+        for answer in self._answers.values():
+            if answer.kind == sftp.CMD_NAME:
+                found.update(_parse_names(answer.expect(sftp.CMD_NAME)))
+        self._open_ids.clear()
         return {name: attributes for name, attributes in found.items() if name not in (".", "..")}
 
     def _ask(self, request: _Request) -> _Answer:
@@ -149,11 +154,11 @@ class Pipeline:
 
     def _send(self, request: _Request) -> int:
         """Send a request, and return its id."""
-        request_id = next(self._ids)
+        request_id = _FIRST_ID + next(_request_numbers) % _FIRST_ID
         packet = bytes([request.kind]) + request_id.to_bytes(4) + request.body
         if self.open_requests:
             self.has_overlapped = True
-        self.open_requests += 1
+        self._open_ids.add(request_id)
         self._channel.sendall(len(packet).to_bytes(4) + packet)
         return request_id
 
@@ -162,8 +167,9 @@ class Pipeline:
             length = int.from_bytes(self._receive(4))
             packet = self._receive(length)
             answered_id = int.from_bytes(packet[1:5])
-            self._answers[answered_id] = _Answer(packet[0], packet[5:])
-        self.open_requests -= 1
+            if answered_id in self._open_ids:
+                self._answers[answered_id] = _Answer(packet[0], packet[5:])
+        self._open_ids.remove(request_id)
         return self._answers.pop(request_id)
 
     def _receive(self, count: int) -> bytes:

@@ -7,7 +7,7 @@ from itertools import count
 
 import paramiko
 import pytest
-from paramiko.sftp import CMD_CLOSE, CMD_MKDIR, CMD_NAMES, CMD_OPEN, CMD_READ, CMD_READDIR, CMD_WRITE
+from paramiko.sftp import CMD_CLOSE, CMD_MKDIR, CMD_NAMES, CMD_OPEN, CMD_OPENDIR, CMD_READ, CMD_READDIR, CMD_WRITE
 
 from replidict.storage.archive import sftp
 from replidict.storage.archive.sftp_pipeline import CHUNK_BYTES, Pipeline
@@ -151,6 +151,10 @@ def test_answers_may_come_in_any_order(tmp_path, stored):
         place.write("b", CONTENT)
         assert place.read("b") == CONTENT
 
+        # In a small folder, the first request now finds the end, and the second has got the names.
+        place.sub("small").write("c", b"c")
+        assert place_at(url).sub("small").sizes() == {"c": 1}
+
 
 @pytest.mark.parametrize("reported_size", [0, CHUNK_BYTES + 1, 9 * CHUNK_BYTES])
 def test_the_size_that_the_server_reports_may_be_wrong(tmp_path, reported_size):
@@ -214,6 +218,36 @@ def test_a_server_that_drops_a_request_gets_one_at_a_time(tmp_path, stored, drop
                 place.write("b", CONTENT)
         assert place.read("a") == CONTENT
         assert place._system._opened[0]._request_limit() == 1
+
+
+@pytest.mark.parametrize("is_answered_late", [False, True], ids=["dropped", "late"])
+def test_a_listing_does_not_wait_for_requests_past_its_end(tmp_path, stored, is_answered_late):
+    """A short script would end before the timeout. A late answer is not mistaken for that of a later request."""
+    held = []
+
+    class SilentAfterEnd(paramiko.SFTPServer):
+        has_ended = False
+
+        def _process(self, kind, number, message):
+            if kind == CMD_OPENDIR:
+                while is_answered_late and held:
+                    self._send_status(held.pop(), paramiko.SFTP_EOF)
+                self.has_ended = False
+            if kind == CMD_READDIR and self.has_ended:
+                held.append(number)
+            else:
+                super()._process(kind, number, message)
+
+        def _send_status(self, number, code, desc=None):
+            self.has_ended = code == paramiko.SFTP_EOF
+            super()._send_status(number, code, desc)
+
+    with sftp_server(tmp_path, server=SilentAfterEnd) as (url, sessions):
+        place = place_at(url.replace("timeout=1m", "timeout=10"))
+        assert place.sizes() == stored
+        assert held
+        assert place.sizes() == stored
+        assert len(sessions) == 1
 
 
 def test_listings_leave_nothing_behind(tmp_path, stored):
