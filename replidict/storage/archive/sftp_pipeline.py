@@ -35,7 +35,8 @@ class Attributes(NamedTuple):
     """What the server says about a file or folder."""
 
     size: int
-    is_folder: bool
+    is_folder: bool | None
+    """None if the server doesn't say."""
 
 
 class _Request(NamedTuple):
@@ -130,7 +131,7 @@ class Pipeline:
             if answer.kind == sftp.CMD_NAME:
                 found.update(_parse_names(answer.expect(sftp.CMD_NAME)))
         self._open_ids.clear()
-        return {name: attributes for name, attributes in found.items() if name not in (".", "..")}
+        return found
 
     def _ask(self, request: _Request) -> _Answer:
         [answer] = self._ask_all([request])
@@ -216,7 +217,12 @@ def _parse_names(fields: paramiko.Message) -> Iterator[tuple[str, Attributes]]:
     for _ in range(fields.get_int()):
         name = fields.get_text()
         fields.get_string()  # the line that `ls -l` would print
-        yield name, _parse_attributes(fields)
+        attributes = _parse_attributes(fields)
+        if name in (".", ".."):
+            continue
+        if attributes.is_folder is None:
+            raise OSError(f"the SFTP server doesn't say whether {name!r} is a file or a folder: use another server")
+        yield name, attributes
 
 
 def _parse_attributes(fields: paramiko.Message) -> Attributes:
@@ -224,10 +230,10 @@ def _parse_attributes(fields: paramiko.Message) -> Attributes:
     size = fields.get_int64() if flags & paramiko.SFTPAttributes.FLAG_SIZE else 0
     if flags & paramiko.SFTPAttributes.FLAG_UIDGID:
         fields.get_bytes(8)
-    mode = fields.get_int() if flags & paramiko.SFTPAttributes.FLAG_PERMISSIONS else 0
+    mode = fields.get_int() if flags & paramiko.SFTPAttributes.FLAG_PERMISSIONS else None
     if flags & paramiko.SFTPAttributes.FLAG_AMTIME:
         fields.get_bytes(8)
     if flags & paramiko.SFTPAttributes.FLAG_EXTENDED:
         for _ in range(2 * fields.get_int()):  # names and values
             fields.get_string()
-    return Attributes(size, stat.S_ISDIR(mode))
+    return Attributes(size, None if mode is None else stat.S_ISDIR(mode))

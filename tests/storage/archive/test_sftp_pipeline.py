@@ -250,6 +250,20 @@ def test_a_listing_does_not_wait_for_requests_past_its_end(tmp_path, stored, is_
         assert len(sessions) == 1
 
 
+def test_a_listing_must_say_what_is_a_folder(tmp_path, stored):
+    """Otherwise the archive would look empty."""
+
+    class WithoutModes(StandardFiles):
+        def list_folder(self, path):
+            found = super().list_folder(path)
+            for attributes in found:
+                attributes.st_mode = None
+            return found
+
+    with sftp_server(tmp_path, files=WithoutModes) as (url, _), pytest.raises(OSError, match="file or a folder"):
+        place_at(url).folders()
+
+
 def test_listings_leave_nothing_behind(tmp_path, stored):
     """A node lists its archive every minute for months. paramiko would keep a record of each request."""
 
