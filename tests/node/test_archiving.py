@@ -271,10 +271,12 @@ def test_an_error_without_a_message_is_named(tmp_path, archive, weather, caplog)
 
 @pytest.mark.slow
 def test_an_earlier_run_leaves_a_backlog(tmp_path, archive):
-    """Its upload begins with a small segment, which even a short run on a slow link gets through."""
+    """If the next run leaves it too, its upload begins with a small segment, which even a slow link gets through."""
     with ReplicatedDict(tmp_path / "node") as d:
         for number in range(10):
             d[number] = os.urandom(100_000)
+    with ReplicatedDict(tmp_path / "node") as d:
+        d.barrier()
     ReplicatedDict(tmp_path / "node", archive=archive).close()
     assert min(archive.glob("*/*.log")).stat().st_size < 400_000
     assert len(Archive(archive).at()) == 10

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import struct
 from collections import Counter
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import count, product
 from types import SimpleNamespace
 
@@ -173,36 +173,83 @@ def test_uploaders_continue_each_other_and_may_overlap(archive, node):
     assert restorable(archive, node) == between(1, 35)
 
 
+def append_large_entries(node, count, term):
+    """Give the node entries of 100 kB that can't be compressed."""
+    for _ in range(count):
+        command = msgspec.msgpack.encode([random.randbytes(100_100)])
+        node.log.append(Entry(len(node.log) + 1, term, command))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("seconds_per_file", "bytes_per_second", "uploaded", "inherited", "expected"),
+    ("seconds_per_file", "bytes_per_second", "inherited_term", "expected"),
     [
-        pytest.param(0, 500_000, 0, 30, [3, 10, 17], id="a slow link gets small segments first"),
-        pytest.param(0, 50_000_000, 0, 30, [3, 27], id="a fast link gets the rest at once"),
-        pytest.param(1.5, 50_000_000, 0, 30, [3, 27], id="so does a storage that is slow for each file"),
-        pytest.param(3, 50_000_000, 22, 52, [22, 30], id="no small one follows a large one"),
-        pytest.param(0, 500_000, 0, 2, [30], id="this run's own writes are no backlog"),
+        pytest.param(0, 500_000, 0, [30], id="this run's own writes are no backlog"),
+        pytest.param(0, 500_000, 1, [30], id="the next run tries a full segment"),
+        pytest.param(0, 500_000, 2, [3, 10, 17], id="after that, a slow link gets small segments first"),
+        pytest.param(0, 50_000_000, 2, [3, 27], id="a fast link gets the rest at once"),
+        pytest.param(1.5, 50_000_000, 2, [3, 27], id="so does a storage that is slow for each file"),
     ],
 )
 def test_the_segments_of_a_backlog(
-    archive, node, monkeypatch, seconds_per_file, bytes_per_second, uploaded, inherited, expected
+    archive, node, monkeypatch, seconds_per_file, bytes_per_second, inherited_term, expected
 ):
-    """Of some entries of 100 kB each, the archive lacks 30. `expected` says how many entries each segment gets."""
+    """The archive lacks 30 entries of the first term. `expected` says how many entries each segment gets."""
 
     def clock():
         sent = sum(map(len, archive.files.values()))
         return len(archive.files) * seconds_per_file + sent / bytes_per_second
 
     monkeypatch.setattr(upload, "clock", clock)
-    commands = [msgspec.msgpack.encode([random.randbytes(100_100)]) for _ in range(uploaded + 30)]
-    node.log = [Entry(index, 1, command) for index, command in enumerate(commands, 1)]
-    node.uploader(archive).upload(uploaded)
+    append_large_entries(node, 30, term=1)
     uploader = node.uploader(archive)
-    uploader.inherited = inherited
+    uploader.inherited_term = inherited_term
     uploader.upload(len(node.log))
     [(_, files)] = parts_of(archive).values()
     assert [file.last - file.first + 1 for file in files.segments] == expected
     assert restorable(archive, node) == between(1, len(node.log))
+
+
+def run_briefly(archive, node, term, is_in_time):
+    """Upload as a short run does, which ends at the first file whose size `is_in_time` rejects."""
+
+    def write(part, name, content):
+        if not is_in_time(len(content)):
+            raise OSError("the program has ended")
+        archive.files[f"{part._prefix}{name}"] = content
+
+    uploader = node.uploader(archive)
+    uploader.inherited_term = term - 1
+    with pytest.MonkeyPatch.context() as patch, suppress(OSError):
+        patch.setattr(Memory, "write", write)
+        uploader.upload(len(node.log))
+
+
+def archived_entries(archive):
+    [(_, files)] = parts_of(archive).values()
+    return files.end
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("terms_per_run", [1, 2], ids=["every run", "every second run"])
+def test_short_runs_keep_up_if_each_has_time_for_one_file(archive, node, terms_per_run):
+    """Each run with an archive writes more than a small segment holds, and the first two can't reach the storage."""
+    for run in range(1, 9):
+        answers = iter([run > 2, False])
+        run_briefly(archive, node, run * terms_per_run, lambda size, answers=answers: next(answers))
+        append_large_entries(node, 8, run * terms_per_run)
+    assert archived_entries(archive) >= len(node.log) - 3 * 8
+
+
+@pytest.mark.slow
+def test_short_runs_catch_up_over_a_slow_link(archive, node):
+    """They do so even if a longer run has got a large segment through before."""
+    append_large_entries(node, 22, term=1)
+    node.uploader(archive).upload(22)
+    append_large_entries(node, 12, term=2)
+    for term in range(3, 6):
+        run_briefly(archive, node, term, lambda size: size < 1_000_000)
+    assert archived_entries(archive) == len(node.log)
 
 
 @pytest.mark.slow
