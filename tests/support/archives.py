@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import getpass
 import os
 import shutil
 import socket
@@ -204,6 +203,19 @@ def _accepts_connections(port: int) -> bool:
     return True
 
 
+def _ssh_account() -> str:
+    """Return the name of this process's user, or skip the test if sshd would not let that user in."""
+    import pwd
+
+    try:
+        name = pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        pytest.skip("sshd needs a user who has an account")
+    if name == "nobody":
+        pytest.skip("sshd refuses `nobody`, whom systemd reports as locked")
+    return name
+
+
 @contextmanager
 def openssh_server() -> Iterator[tuple[str, Path]]:
     """Run OpenSSH's server with keys and a configuration of its own, or skip the test. Yields the URL of an archive,
@@ -211,8 +223,9 @@ def openssh_server() -> Iterator[tuple[str, Path]]:
     sshd = shutil.which("sshd") or shutil.which("/usr/sbin/sshd")
     if sshd is None or sys.platform == "win32":
         pytest.skip("needs sshd: apt-get install openssh-server")
-    # As root, sshd would need the system's folder /run/sshd. It refuses `nobody`, whom systemd reports as locked.
+    # As root, sshd would need the system's folder /run/sshd.
     other_user = "daemon" if os.getuid() == 0 else None
+    user = other_user or _ssh_account()
     [address] = free_addresses(1)
     port = int(address.rpartition(":")[2])
     with tempfile.TemporaryDirectory() as name:
@@ -244,7 +257,6 @@ def openssh_server() -> Iterator[tuple[str, Path]]:
             try:
                 wait_until(is_listening, "sshd listens")
                 options = f"key_filename={folder}/user_key&look_for_keys=false&allow_agent=false"
-                user = other_user or getpass.getuser()
                 yield f"sftp://{user}@127.0.0.1:{port}{folder}/dict?{options}", folder / "dict"
             finally:
                 server.terminate()
