@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from math import inf
 from pathlib import Path
 
@@ -23,6 +24,9 @@ from replidict.storage.snapshot import Snapshot
 UPLOADING = "uploading-"
 """The prefix of a snapshot's temporary file, which stays in the node's directory until it is uploaded."""
 
+STALLED = f"{UPLOADING}log"
+"""An empty file that exists while a run uploads its first segment, if that is large."""
+
 
 class NodeOrigin(UploadOrigin):
     """A node, as seen from the thread that uploads."""
@@ -34,8 +38,17 @@ class NodeOrigin(UploadOrigin):
         self._backups = backups
         self._directory = directory
         self.restore_advice = advice
+        self.has_stalled = os.path.exists(directory / STALLED)
         for file in directory.glob(f"{UPLOADING}*"):
             remove(file)
+
+    @override
+    def set_stalled(self, is_stalled: bool) -> None:
+        if is_stalled:
+            with suppress(OSError):  # a full disk must not stop the upload
+                (self._directory / STALLED).touch(0o600)
+        else:
+            remove(self._directory / STALLED)
 
     @override
     def facts(self) -> NodeFacts:

@@ -270,14 +270,15 @@ def test_an_error_without_a_message_is_named(tmp_path, archive, weather, caplog)
 
 
 @pytest.mark.slow
-def test_an_earlier_run_leaves_a_backlog(tmp_path, archive):
-    """If the next run leaves it too, its upload begins with a small segment, which even a slow link gets through."""
+def test_an_earlier_run_leaves_a_backlog(tmp_path, archive, weather):
+    """If a run gets no segment through, the next begins with a small one, which even a slow link carries."""
     with ReplicatedDict(tmp_path / "node") as d:
         for number in range(10):
             d[number] = os.urandom(100_000)
-    with ReplicatedDict(tmp_path / "node") as d:
-        d.barrier()
-    ReplicatedDict(tmp_path / "node", archive=archive).close()
+    for is_full in (True, False):
+        weather.is_full = is_full
+        ReplicatedDict(tmp_path / "node", archive=archive).close()
+    assert not [*(tmp_path / "node").glob("uploading*")]
     assert min(archive.glob("*/*.log")).stat().st_size < 400_000
     assert len(Archive(archive).at()) == 10
 

@@ -50,9 +50,12 @@ class Restart:
             raise
 
     def _archive(self, archive: str | None) -> str | None:
-        """Return the archive for a node that has lost its files, and with them the routes to a folder."""
-        is_missing = archive is not None and not is_url(archive) and not os.path.exists(archive)
-        return self._own_archive if is_missing and self._own_archive is not None else archive
+        """Return the archive for a node that has lost its files, and with them the routes to a folder. If the release
+        with that folder's link is gone, that is the program's own."""
+        own = self._own_archive
+        if archive is None or is_url(archive) or os.path.exists(Path(archive).parent):
+            return archive
+        return own if own is not None and os.path.isdir(own) else archive
 
     def _tls(self, tls: dict[str, Any] | None) -> dict[str, Any] | None:
         """Return the arguments for `TLS`, with the program's own file for each one that is missing."""

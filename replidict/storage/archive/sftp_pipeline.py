@@ -125,7 +125,7 @@ class Pipeline:
             found.update(_parse_names(answer.expect(sftp.CMD_NAME)))
 
         # The requests that are still open read past the end. A server may refuse or drop those, so only the close is
-        # waited for. If the server has carried them out in another order, some of them have got names by then.
+        # waited for. The protocol forbids carrying them out in another order, but keep any names that have arrived.
         self._ask(_request(sftp.CMD_CLOSE, handle))
         for answer in self._answers.values():
             if answer.kind == sftp.CMD_NAME:

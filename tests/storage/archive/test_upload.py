@@ -90,6 +90,10 @@ class Node:
         self.behind = 0
         self.time = 1.8e9
         self.has_room = True
+        self.has_stalled = False
+
+    def set_stalled(self, is_stalled):
+        self.has_stalled = is_stalled
 
     def write(self, count=1, seconds=10):
         for _ in range(count):
@@ -173,44 +177,42 @@ def test_uploaders_continue_each_other_and_may_overlap(archive, node):
     assert restorable(archive, node) == between(1, 35)
 
 
-def append_large_entries(node, count, term):
+def append_large_entries(node, count):
     """Give the node entries of 100 kB that can't be compressed."""
     for _ in range(count):
         command = msgspec.msgpack.encode([random.randbytes(100_100)])
-        node.log.append(Entry(len(node.log) + 1, term, command))
+        node.log.append(Entry(len(node.log) + 1, 1, command))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("seconds_per_file", "bytes_per_second", "inherited_term", "expected"),
+    ("seconds_per_file", "bytes_per_second", "has_stalled", "expected"),
     [
-        pytest.param(0, 500_000, 0, [30], id="this run's own writes are no backlog"),
-        pytest.param(0, 500_000, 1, [30], id="the next run tries a full segment"),
-        pytest.param(0, 500_000, 2, [3, 10, 17], id="after that, a slow link gets small segments first"),
-        pytest.param(0, 50_000_000, 2, [3, 27], id="a fast link gets the rest at once"),
-        pytest.param(1.5, 50_000_000, 2, [3, 27], id="so does a storage that is slow for each file"),
+        pytest.param(0, 500_000, False, [30], id="a run begins with a full segment"),
+        pytest.param(0, 500_000, True, [3, 10, 17], id="after a stall, a slow link gets small segments first"),
+        pytest.param(0, 50_000_000, True, [3, 27], id="a fast link gets the rest at once"),
+        pytest.param(1.5, 50_000_000, True, [3, 27], id="so does a storage that is slow for each file"),
     ],
 )
 def test_the_segments_of_a_backlog(
-    archive, node, monkeypatch, seconds_per_file, bytes_per_second, inherited_term, expected
+    archive, node, monkeypatch, seconds_per_file, bytes_per_second, has_stalled, expected
 ):
-    """The archive lacks 30 entries of the first term. `expected` says how many entries each segment gets."""
+    """The archive lacks 30 entries. `expected` says how many entries each segment gets."""
 
     def clock():
         sent = sum(map(len, archive.files.values()))
         return len(archive.files) * seconds_per_file + sent / bytes_per_second
 
     monkeypatch.setattr(upload, "clock", clock)
-    append_large_entries(node, 30, term=1)
-    uploader = node.uploader(archive)
-    uploader.inherited_term = inherited_term
-    uploader.upload(len(node.log))
+    append_large_entries(node, 30)
+    node.has_stalled = has_stalled
+    node.uploader(archive).upload(len(node.log))
     [(_, files)] = parts_of(archive).values()
     assert [file.last - file.first + 1 for file in files.segments] == expected
     assert restorable(archive, node) == between(1, len(node.log))
 
 
-def run_briefly(archive, node, term, is_in_time):
+def run_briefly(archive, node, is_in_time):
     """Upload as a short run does, which ends at the first file whose size `is_in_time` rejects."""
 
     def write(part, name, content):
@@ -219,7 +221,6 @@ def run_briefly(archive, node, term, is_in_time):
         archive.files[f"{part._prefix}{name}"] = content
 
     uploader = node.uploader(archive)
-    uploader.inherited_term = term - 1
     with pytest.MonkeyPatch.context() as patch, suppress(OSError):
         patch.setattr(Memory, "write", write)
         uploader.upload(len(node.log))
@@ -231,24 +232,23 @@ def archived_entries(archive):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("terms_per_run", [1, 2], ids=["every run", "every second run"])
-def test_short_runs_keep_up_if_each_has_time_for_one_file(archive, node, terms_per_run):
-    """Each run with an archive writes more than a small segment holds, and the first two can't reach the storage."""
+def test_short_runs_keep_up_if_each_has_time_for_one_file(archive, node):
+    """Each writes more than a small segment holds. The first two get nothing through, which costs one more run."""
     for run in range(1, 9):
+        append_large_entries(node, 8)
         answers = iter([run > 2, False])
-        run_briefly(archive, node, run * terms_per_run, lambda size, answers=answers: next(answers))
-        append_large_entries(node, 8, run * terms_per_run)
-    assert archived_entries(archive) >= len(node.log) - 3 * 8
+        run_briefly(archive, node, lambda size, answers=answers: next(answers))
+        assert run < 4 or archived_entries(archive) == len(node.log)
 
 
 @pytest.mark.slow
 def test_short_runs_catch_up_over_a_slow_link(archive, node):
     """They do so even if a longer run has got a large segment through before."""
-    append_large_entries(node, 22, term=1)
+    append_large_entries(node, 22)
     node.uploader(archive).upload(22)
-    append_large_entries(node, 12, term=2)
-    for term in range(3, 6):
-        run_briefly(archive, node, term, lambda size: size < 1_000_000)
+    append_large_entries(node, 12)
+    for _ in range(3):
+        run_briefly(archive, node, lambda size: size < 1_000_000)
     assert archived_entries(archive) == len(node.log)
 
 
