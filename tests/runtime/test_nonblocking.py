@@ -82,8 +82,10 @@ def test_a_lost_connection_causes_no_sigpipe(pair):
 
 
 def test_every_sendall_has_the_flag_against_sigpipe():
-    """Every `sendall` in the package passes `NO_SIGPIPE`, except in the node process, where no program's code runs."""
-    files = [each for each in Path(replidict.__file__).parent.rglob("*.py") if each.name != "node_process.py"]
+    """Every `sendall` in the package passes `NO_SIGPIPE`, except in the node process, where no program's code runs.
+    A channel of paramiko is no socket, and takes no flags."""
+    exceptions = ("node_process.py", "sftp_pipeline.py")
+    files = [each for each in Path(replidict.__file__).parent.rglob("*.py") if each.name not in exceptions]
     lines = [line for each in files for line in each.read_text("utf-8").splitlines() if ".sendall(" in line]
     assert lines and [line for line in lines if "NO_SIGPIPE" not in line] == []
 
