@@ -1,5 +1,6 @@
 """The switch interval is lowered only for calls in a busy program or for a starving node, and only from its default."""
 
+import _thread
 import asyncio
 import ctypes
 import os
@@ -10,6 +11,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
@@ -320,6 +322,14 @@ def test_a_forked_child_has_the_default(d, for_ever):
             os._exit(sys.getswitchinterval() != DEFAULT_INTERVAL)
         assert os.waitpid(child, 0)[1] == 0
         assert is_lowered()
+
+
+@pytest.mark.slow
+def test_it_is_lowered_under_a_debugger(tmp_path, monkeypatch):
+    """A debugger replaces `start_new_thread`, as gevent does, but its threads are real ones."""
+    monkeypatch.setattr(_thread, "start_new_thread", partial(_thread.start_new_thread))
+    with ReplicatedDict(tmp_path) as d, computing():
+        write_until_lowered(d)
 
 
 UNDER_GEVENT = """
