@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -17,15 +16,15 @@ from replidict.node.backups import Backups
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
 from replidict.storage.archive.upload import NodeFacts, UploadOrigin
-from replidict.storage.atomic_files import remove
+from replidict.storage.atomic_files import private, remove
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.snapshot import Snapshot
 
 UPLOADING = "uploading-"
 """The prefix of a snapshot's temporary file, which stays in the node's directory until it is uploaded."""
 
-STALLED = f"{UPLOADING}log"
-"""An empty file that exists while a run uploads its first segment, if that is large."""
+ATTEMPT = f"{UPLOADING}log"
+"""While a run uploads its first segment, and that is large, this file has the index of the segment's first entry."""
 
 
 class NodeOrigin(UploadOrigin):
@@ -38,17 +37,20 @@ class NodeOrigin(UploadOrigin):
         self._backups = backups
         self._directory = directory
         self.restore_advice = advice
-        self.has_stalled = os.path.exists(directory / STALLED)
+        self.stalled_at = None
+        with suppress(OSError, ValueError):
+            self.stalled_at = int((directory / ATTEMPT).read_bytes())
         for file in directory.glob(f"{UPLOADING}*"):
             remove(file)
 
     @override
-    def set_stalled(self, is_stalled: bool) -> None:
-        if is_stalled:
-            with suppress(OSError):  # a full disk must not stop the upload
-                (self._directory / STALLED).touch(0o600)
-        else:
-            remove(self._directory / STALLED)
+    def note_attempt(self, index: int | None) -> None:
+        path = self._directory / ATTEMPT
+        if index is None:
+            remove(path)
+            return
+        with suppress(OSError), open(path, "wb", opener=private) as file:  # a full disk must not stop the upload
+            file.write(b"%d" % index)
 
     @override
     def facts(self) -> NodeFacts:

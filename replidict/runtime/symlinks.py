@@ -112,6 +112,8 @@ def _routes_from(path: Path) -> list[Path]:
 
 def _target_of(path: Path) -> Path | None:
     """Return what a link contains, or None if there is no link."""
+    if path.is_relative_to("/proc"):  # a link such as `/proc/1/root` doesn't lead where its content says
+        return None
     try:
         return path.readlink() if path.is_symlink() else None
     except OSError:

@@ -90,10 +90,10 @@ class Node:
         self.behind = 0
         self.time = 1.8e9
         self.has_room = True
-        self.has_stalled = False
+        self.stalled_at = None
 
-    def set_stalled(self, is_stalled):
-        self.has_stalled = is_stalled
+    def note_attempt(self, index):
+        self.stalled_at = index
 
     def write(self, count=1, seconds=10):
         for _ in range(count):
@@ -205,7 +205,7 @@ def test_the_segments_of_a_backlog(
 
     monkeypatch.setattr(upload, "clock", clock)
     append_large_entries(node, 30)
-    node.has_stalled = has_stalled
+    node.stalled_at = 1 if has_stalled else None
     node.uploader(archive).upload(len(node.log))
     [(_, files)] = parts_of(archive).values()
     assert [file.last - file.first + 1 for file in files.segments] == expected
@@ -239,6 +239,18 @@ def test_short_runs_keep_up_if_each_has_time_for_one_file(archive, node):
         answers = iter([run > 2, False])
         run_briefly(archive, node, lambda size, answers=answers: next(answers))
         assert run < 4 or archived_entries(archive) == len(node.log)
+
+
+@pytest.mark.slow
+def test_a_segment_that_arrives_after_its_run_is_no_stall(archive, node):
+    """The run may have ended while it waited for the answer, or read the file back."""
+    append_large_entries(node, 8)
+    node.uploader(archive).upload(8)
+    node.stalled_at = 1
+    append_large_entries(node, 8)
+    node.uploader(archive).upload(16)
+    [(_, files)] = parts_of(archive).values()
+    assert [file.last for file in files.segments] == [8, 16]
 
 
 @pytest.mark.slow
