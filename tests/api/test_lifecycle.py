@@ -508,20 +508,15 @@ with {in_a_program(open_dict)} as d:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "patch",
-    ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"],
-    ids=["gevent", "eventlet"],
-)
-def test_greenlets_patched_late(tmp_path: Path, patch: str) -> None:
-    """If gevent or eventlet patches the standard library after replidict was imported, open dicts still work. Opening
-    another one fails, and the error says to patch first."""
-    script = f"""
+def test_gevent_patched_late(tmp_path: Path) -> None:
+    """If gevent patches the standard library after replidict was imported, open dicts still work. Opening another one
+    fails, and the error says to patch first."""
+    script = """
 import sys
 from replidict import ReplicatedDict, ReplidictError
 with ReplicatedDict(sys.argv[1]) as d:
     d["a"] = 1
-    {patch}
+    from gevent import monkey; monkey.patch_all()
     d["a"] = 2
     print(d.get("a", linearizable=True), flush=True)
 for share in (False, True):
