@@ -100,6 +100,10 @@ def _routes_from(path: Path) -> list[Path]:
     names = deque(path.parts)
     while names and len(routes) <= LINKS_MAX:
         name = names.popleft()
+        # A link such as `/proc/1/root` doesn't lead where its content says, so leave all of `/proc` to the system.
+        if resolved == Path("/proc"):
+            names.appendleft(name)
+            break
         step = resolved.parent if name == ".." else resolved / name
         if (target := _target_of(step)) is None:
             resolved = step
@@ -112,8 +116,6 @@ def _routes_from(path: Path) -> list[Path]:
 
 def _target_of(path: Path) -> Path | None:
     """Return what a link contains, or None if there is no link."""
-    if path.is_relative_to("/proc"):  # a link such as `/proc/1/root` doesn't lead where its content says
-        return None
     try:
         return path.readlink() if path.is_symlink() else None
     except OSError:

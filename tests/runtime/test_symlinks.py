@@ -81,7 +81,7 @@ def test_where_a_path_leads(root, given, changes, current, resolved, is_restarte
 @pytest.mark.skipif(not Path("/proc/self/root").exists(), reason="needs /proc")
 def test_the_links_of_proc_are_not_resolved(root):
     """They can lead into another mount namespace, where the same path is another folder."""
-    given = Path(f"/proc/self/root{root}/shared/1")
+    given = Path(f"/proc/self/root{root}/shared/../shared/1")
     path = FollowedPath(given)
     assert path.resolved() == path.current() == given and not path.is_dangling()
 
