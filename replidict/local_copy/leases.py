@@ -290,7 +290,7 @@ class HeldLeases:
 
     def expire_if_overdue(self, lease: HeldLease) -> bool:
         """Mark a lease as lost if it has just run out. Returns whether it has."""
-        is_already_lost = bool(lease.why)  # that is set before `lost`
+        is_already_lost = bool(lease.why)  # a loss sets `why` first, and then `lost`
         if is_already_lost or not lease.granted or self._consensus.clock() < lease.until:
             return False
         self.expire(lease, self._not_renewed(lease))
