@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import ssl
@@ -11,6 +12,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trustme
@@ -173,6 +175,31 @@ def test_missing_files_are_reported_once(certificates: Certificates) -> None:
     assert not security.read_if_replaced() and security.server is old
 
 
+def test_files_that_are_out_of_reach_are_not_reported(
+    certificates: Certificates, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A program may read its key as root from a private folder, and then drop its privileges."""
+    security = security_for("127.0.0.1:7000", certificates.issue("private", "127.0.0.1"), None, False)
+    old = security.server
+    denied = Mock(side_effect=PermissionError(errno.EACCES, "Permission denied"))
+    with monkeypatch.context() as unprivileged:
+        unprivileged.setattr(os, "stat", denied)
+        unprivileged.setattr("replidict.security.open", denied, raising=False)
+        was_read = [security.read_if_replaced() for _ in range(3)]
+    assert not any(was_read) and security.server is old
+
+
+def test_a_subclass_of_tls_may_have_other_arguments(certificates: Certificates) -> None:
+    """Its constructor is not called again when the links to its files are followed."""
+
+    class Issued(TLS):
+        def __init__(self, name: str) -> None:
+            files = certificates.issue(name, "127.0.0.1")
+            super().__init__(cert=files.cert, key=files.key, ca=files.ca)
+
+    assert security_for("127.0.0.1:7000", Issued("subclass"), None, False).certificate_ends is not None
+
+
 def test_new_files_are_noticed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -192,8 +219,9 @@ def test_new_files_are_noticed(
         os.replace(certificates.issue("new", "127.0.0.1", days=200).cert, files.cert)
         wait_until(lambda: d.status().certificate_ends != first, "it has read them")
         (tmp_path / "node.pem").unlink()
+        wait_until(lambda: "No such file" in caplog.text, "it has missed the file")
         d["a"] = 1
-    assert caplog.text.count("keeps using") == 1
+    assert [record.levelname for record in caplog.records if "keeps using" in record.message] == ["ERROR", "WARNING"]
 
 
 @pytest.mark.slow
