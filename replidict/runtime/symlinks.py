@@ -53,7 +53,8 @@ class FollowedPath:
     def is_dangling(self) -> bool:
         """Whether a link leads nowhere. Folders that are missing beyond the last link don't count."""
         _, target = self._follow()
-        return not os.path.exists(target)
+        has_link = len(self.routes) > 1  # a folder may have replaced it
+        return has_link and not os.path.exists(target)
 
     @property
     def _rest(self) -> Path:
@@ -87,10 +88,14 @@ def _is_real(path: Path) -> bool:
 
 
 def _last_link(path: Path) -> Path:
-    """Return a path up to its last link, or its root if it has none. `..` counts as a link, because it can lead out of
-    a folder that is later deleted."""
-    links = (each for each in (path, *path.parents) if each.name == ".." or os.path.islink(each))
+    """Return a path up to its last link, or its root if it has none."""
+    links = filter(_is_link, (path, *path.parents))
     return next(links, Path(path.anchor))
+
+
+def _is_link(path: Path) -> bool:
+    """Whether a path ends in a link. The `..` of an existing folder counts, because that folder may be deleted."""
+    return os.path.isdir(path) if path.name == ".." else os.path.islink(path)
 
 
 def _routes_from(path: Path) -> list[Path]:

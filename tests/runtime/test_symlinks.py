@@ -49,6 +49,7 @@ CASES = {
     "a later link is deleted": (FILES, [delete("shared/live")], "shared/1", "shared/1"),
     "the link is made again": (FILES, [delete(FILES), link(FILES, "../../shared/2")], FILES, "shared/2"),
     "it is replaced by a folder": (FILES, [delete(FILES), mkdir(FILES)], FILES, FILES),
+    "that folder is deleted": (FILES, [delete(FILES), mkdir(FILES), delete(FILES)], FILES, FILES),
     "it is pointed at nothing": (FILES, [link(FILES, "../../unmounted")], FILES, None),
     "it becomes a loop": (FILES, [link(FILES, "files")], "shared/live", "shared/1"),
     "its target is deleted": (FILES, [delete("shared/1")], FILES, None),
@@ -58,6 +59,7 @@ CASES = {
     "a deploy": ("current/files", [link("current", "releases/b"), delete("releases/a")], "current/files", "shared/1"),
     "during a deploy": ("current/files", [delete("current")], FILES, "shared/1"),
     "through ..": ("releases/a/../../shared/2", [delete("releases/a")], "shared/2", "shared/2"),
+    "through .. of a folder that is yet to be made": ("new/../shared/2", [], "new/../shared/2", "new/../shared/2"),
     "no link": ("shared/2", [delete("shared")], "shared/2", "shared/2"),
 }  # fmt: skip
 """The given path, what happens to the site, and then the current and the resolved path."""
