@@ -246,7 +246,7 @@ def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, st
         lambda: reopened.transact(lambda t: t["a"]),
         lambda: asyncio.run(reopened.aio.get("a")),
     ]
-    reason = r"closed during a write.*no leader has brought it up to date|waits for a leader to confirm"
+    reason = r"was closed during.*no leader has brought it up to date|waits for a leader to confirm"
     with ThreadPoolExecutor(len(reads)) as threads:  # each read waits until it times out
         for read in [threads.submit(each) for each in reads]:
             with pytest.raises(ReadTimeout, match=reason):
