@@ -14,11 +14,10 @@ from replidict.api.core import DictCore, Unpicklable
 from replidict.api.locks import Held, acquire, is_held, release
 from replidict.calls.arguments import check_has_run, check_iterates_nothing
 from replidict.errors import ClosedError, ReplidictError
-from replidict.local_copy.futures import ELECTION_TIME
 from replidict.local_copy.locks import LockSpec
-from replidict.local_copy.waiting import LEADER_POLL, Steps, ThreadWaiter, Waiter, run, while_led
+from replidict.local_copy.waiting import CTRL_C_GRACE, LEADER_POLL, Steps, ThreadWaiter, Waiter, run, while_led
 from replidict.runtime.cancellation import is_interrupted
-from replidict.runtime.threads import Latch, clock, in_node_thread
+from replidict.runtime.threads import Latch, in_node_thread
 
 logger = logging.getLogger(__name__)
 
@@ -122,15 +121,13 @@ class Leadership(Unpicklable):
 
     def _await_end(self) -> bool:
         """Wait for the thread, and return whether it has ended. After Ctrl-C, stop waiting once the cluster has had no
-        leader for `ELECTION_TIME`, because `work` may be blocked on a write."""
+        leader for `CTRL_C_GRACE`, because `work` may be blocked on a write."""
         if not self._is_interrupted:
             return self._ended.wait(self._timeout)
-        began = clock()
-        leader_seen_at = began
+        copy = self._copy
+        began = copy.clock()
         while not self._ended.wait(LEADER_POLL):
-            if self._copy.has_leader:
-                leader_seen_at = clock()
-            if clock() >= min(began + self._timeout, leader_seen_at + ELECTION_TIME):
+            if copy.clock() >= began + self._timeout or copy.lacks_leader_for(CTRL_C_GRACE, since=began):
                 return False
         return True
 

@@ -74,7 +74,7 @@ class BaseLease(Unpicklable):
         applied = Pending(waiter)
         self._leases.revoke(self._held, "it was revoked", applied.finish)
         if not in_node_thread():
-            yield from applied.wait_for_cleanup(self._timeout)
+            yield from applied.wait_for_cleanup(self._timeout, self.ttl)
         self._core = None
 
     def __repr__(self) -> str:

@@ -216,7 +216,7 @@ def release(waiter: Waiter, held: Held, seconds: float) -> Steps[None]:
     write = locks.release(request, applied.finish)
     if write is None or in_node_thread():
         return
-    if not (yield from applied.wait_for_cleanup(seconds)):
+    if not (yield from applied.wait_for_cleanup(seconds, request.lease.ttl)):
         locks.log_unreleased(request, seconds)
         return
     try:

@@ -70,7 +70,7 @@ class _Keeper:
         self._keyspace = core.keyspace
         self._key = key
         self._name = brief(key)
-        self._ttl = ttl
+        self.ttl = ttl
         self._core: object = core  # keeps the dict open until `close`, even if the program drops the registration
         self._lease: HeldLease | None = None
         self._latest_put: Prepared | None = None  # the write of the value that the key should have
@@ -199,7 +199,7 @@ class _Keeper:
             self._advance_soon()
 
         lease = None  # in case `lost` runs before `ask` has returned
-        lease, write = self._copy.leases.ask(self._ttl, report_refusal, {USER: lost})
+        lease, write = self._copy.leases.ask(self.ttl, report_refusal, {USER: lost})
         lease.on_acknowledged = self._advance_soon
         self._lease = lease
         if self.closed:  # another thread's `close` may have missed the new lease
@@ -327,7 +327,7 @@ class BaseRegistration(Unpicklable, Generic[V]):
         applied = Pending(waiter)
         self._keeper.close(applied.finish)
         if not in_node_thread():
-            yield from applied.wait_for_cleanup(self._timeout)
+            yield from applied.wait_for_cleanup(self._timeout, self._keeper.ttl)
 
     def __repr__(self) -> str:
         state = "closed" if self._keeper.closed else "registered" if self.is_registered else "lapsed"

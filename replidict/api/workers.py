@@ -16,7 +16,7 @@ Rules:
 7. Whatever a job's code raises, even `SystemExit`, only ends that attempt, unless a signal handler has raised it.
 8. The supervisor enforces the time limit too, so that it holds during an outage. It gives the job back, and cancels the
    handler if that is a task. A handler that still runs `STUCK_AFTER` seconds later is reported.
-9. After Ctrl-C or a cancellation, the worker stops waiting once there has been no leader for `ELECTION_TIME`.
+9. After Ctrl-C or a cancellation, the worker stops waiting once there has been no leader for `CTRL_C_GRACE`.
 """
 
 from __future__ import annotations
@@ -53,10 +53,18 @@ from replidict.errors import (
 from replidict.fsm.access.rights import Touch
 from replidict.fsm.queues import OUT_OF_TIME
 from replidict.local_copy.calls import NOTHING
-from replidict.local_copy.futures import ELECTION_TIME
 from replidict.local_copy.jobs import UNTRIED, Ending, JobRequest, JobSpec
 from replidict.local_copy.locks import ASKED, LockRequest
-from replidict.local_copy.waiting import LEADER_POLL, Pending, Steps, ThreadWaiter, Waiter, while_led
+from replidict.local_copy.waiting import (
+    CTRL_C_GRACE,
+    LEADER_POLL,
+    Pending,
+    Steps,
+    ThreadWaiter,
+    Waiter,
+    until_outage,
+    while_led,
+)
 from replidict.options import Seconds
 from replidict.runtime.cancellation import is_interrupted
 from replidict.runtime.logging_thread import INTERVAL, Logger
@@ -451,14 +459,12 @@ class BaseWorker(Unpicklable):
         yield from self._grace_period()
 
     def _grace_period(self) -> Steps[None]:
-        """Wait for the running jobs. After Ctrl-C, give up once the cluster has had no leader for `ELECTION_TIME`,
+        """Wait for the running jobs. After Ctrl-C, give up once the cluster has had no leader for `CTRL_C_GRACE`,
         because the handlers may be waiting for it too."""
         copy = self._core.copy
-        leader_seen_at = copy.clock()
+        began = copy.clock()
         for seconds_left in self._until(self._may_end_grace, self._grace):
-            if copy.has_leader or not self._is_interrupted:
-                leader_seen_at = copy.clock()
-            elif copy.clock() >= leader_seen_at + ELECTION_TIME:
+            if self._is_interrupted and copy.lacks_leader_for(CTRL_C_GRACE, since=began):
                 return
             next_check = self._enforce_time_limit()
             yield min(seconds_left, next_check or inf)
@@ -544,9 +550,8 @@ class BaseWorker(Unpicklable):
             if had_jobs or self._core.copy.status().leader is not None:
                 # Once this empty write is applied, so are the earlier ones.
                 write = self._supervisor.write(NOTHING, seconds)
-                if self._is_interrupted:  # after Ctrl-C, wait only while there is a leader
-                    write = while_led(self._core.copy, write)
-                yield from write
+                limit = while_led if self._is_interrupted else until_outage
+                yield from limit(self._core.copy, write)
             return
         if had_jobs:
             logger.warning(

@@ -163,6 +163,13 @@ class JobRequest(LockRequest):
     def lock_name(self) -> None:
         return None
 
+    @property
+    @override
+    def may_have_job(self) -> bool:
+        if self.answer is ASKED:
+            return hasattr(self, "write") and self.write.sent  # there is no write until `ask` has made one
+        return self.answer is HELD or self._started
+
     @override
     def learn(self, standing: Standing, leases: HeldLeases) -> None:
         if standing.taken_away is not None:

@@ -187,6 +187,7 @@ def _take_charge_of_wal(db: NodeConnection, *, synced: bool, is_empty: bool, had
     else:
         (file.parent / UNSYNCED).touch(mode=0o600)
     db.wal = WriteAheadLog(db, file, page_bytes, synced=synced)
+    db.wal.was_left_behind = had_frames
     sync(file.parent)  # so that a new write-ahead log and mark are still in the directory after a power cut
 
 

@@ -1,10 +1,11 @@
-"""The file `last-run`, from which a restarted node learns how long it was down, and which leases have lost their
-holder. A command that starts the node learns from it which limits the directory's program has set.
+"""The file `last-run`, from which a restarted node learns how long it was down, which leases have lost their holder,
+and what its readers have seen. A command that starts the node learns from it which limits the directory's program has
+set.
 
 Rules:
 
-1. The file counts only for the same node, under the same boot id, and if the boot clock has not gone back. So it is
-   never synced. If it is missing or damaged, expiry is merely late.
+1. The file counts only for the same node, under the same boot id, and if the boot clock has not gone back. So only
+   rule 7 needs a sync. If the file is missing or damaged, expiry is merely late.
 2. It stores an offset: the cluster's time minus the boot clock. The offset must never be too large for the entries in
    the log, or keys would expire early. So a smaller offset is written before the entries that come with it, and the
    file doesn't count if the log has entries of a later term, for instance because an older release ran in between.
@@ -14,6 +15,9 @@ Rules:
 5. The limits count under any boot id. An earlier release drops them when it runs, so they are never out of date.
 6. Under another boot id, or without one, the downtime is unknown. But a node that was closed goes on from the cluster's
    time at which it stopped. Otherwise keys would never expire in runs that end before their first `Tick`.
+7. A node that is closed records that its readers have seen nothing beyond the state table, if that is so. The record
+   counts under any boot id, but for one start only: a start that relies on it erases it durably. An earlier release may
+   leave it in place, but changes the state table or the log if it shows more, or else leaves a write-ahead log behind.
 
 The offset has the same effect as storing the time with each log entry, but a write needs no further system call.
 """
@@ -29,7 +33,7 @@ from pathlib import Path
 import msgspec
 
 from replidict.options import Options
-from replidict.runtime.operating_system import BINARY, inode_of
+from replidict.runtime.operating_system import BINARY, inode_of, sync
 from replidict.signals import ignoring, reraise_signal
 from replidict.storage.atomic_files import remove
 from replidict.storage.store import Store
@@ -71,6 +75,9 @@ class _RunRecord(msgspec.Struct):
     """The `LIMITS` with which a program last ran the node, if that has no address."""
     is_closed: bool = False
     """Whether the node was closed at `written_at`."""
+    shown: tuple[int, int, int, int] | None = None
+    """The last entry whose effect readers had seen by then, the index and term of the log's end, and the node's term.
+    None if readers may have seen more than was applied."""
 
 
 class LastRun:
@@ -80,7 +87,9 @@ class LastRun:
         """`clock` is the boot clock. `boot_id` is None if the system has none."""
         self._path = directory / NAME
         self._clock = clock
+        self._store = store
         self._known_boot = boot_id is not None
+        self._has_shown_only_table = False
         self._create_flag = os.O_CREAT  # only for the first write, so that an emptied directory stays empty
         node = store.member.identity.cluster_id, store.member.identity.node_id
         run = _RunRecord(boot_id or "", node, inode_of(directory))
@@ -96,6 +105,9 @@ class LastRun:
         to the boot clock, so they are valid only if the machine has not rebooted."""
         run = self._run
         run.limits = previous.limits
+        follows_crash = store.file.wal is not None and store.file.wal.was_left_behind
+        if previous.node == run.node and not follows_crash:
+            self._has_shown_only_table = previous.shown == self._position(store.applied.index)
         if self._known_boot and self._is_from_this_boot(previous):
             has_no_later_term = self._covers_log(previous, store)
             is_same_directory = previous.directory == run.directory
@@ -127,6 +139,20 @@ class LastRun:
         if last.offset is not None:
             self._run.term = last.term
             self._run.offset = last.offset + floor(last.written_at * 1000) - ceil(self._clock() * 1000)
+
+    def _position(self, shown: int) -> tuple[int, int, int, int]:
+        store = self._store
+        return shown, store.log.last_index, store.log.last_term, store.member.term
+
+    def take_record_of_close(self) -> bool:
+        """Return whether earlier readers have seen only what the state table includes. If so, erase the record of that
+        from the disk, so that it can't come back after a power cut."""
+        if self._has_shown_only_table:
+            self._write()
+            with ignoring(OSError):
+                sync(self._path)
+                return True
+        return False
 
     @property
     def offset(self) -> int | None:
@@ -167,9 +193,11 @@ class LastRun:
         self._run.limits = {name: getattr(options, name) for name in LIMITS}
         self._write()
 
-    def note_closed(self) -> None:
-        """Record when the node was closed, so that the cluster's clock can continue from there after a reboot."""
+    def note_closed(self, shown: int | None) -> None:
+        """Record when the node was closed, so that the cluster's clock can continue from there after a reboot. `shown`
+        is the last applied entry, or None if readers may have seen the effect of a later one."""
         self._run.is_closed = True
+        self._run.shown = None if shown is None else self._position(shown)
         self._write()
 
     def _write(self) -> None:

@@ -467,6 +467,8 @@ class WriteAheadLog:
         self._zeroed_until = 0  # the offset up to which `_fill_ahead` has nothing more to do
         self.must_stay = False
         """Whether closing must leave the log as it is, because something has failed (rule 6)."""
+        self.was_left_behind = False
+        """Whether the previous run had left a log, as every run does that is killed or loses power."""
         with ExitStack() as opened:
             self._database, self._log, self._index = (
                 opened.enter_context(open_closed_in_child(partial(FileIO, f"{file}{ending}", mode)))

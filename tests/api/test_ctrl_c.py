@@ -12,7 +12,6 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from replidict import NotCommitted, OutcomeUnknown
-from replidict.api import leadership
 from tests.support.clusters import QUICK, cluster, free_addresses, opener_for, set_timeout, standing_still
 from tests.support.internals import copy_of
 
@@ -74,6 +73,7 @@ def test_a_short_election_does_not_cut_a_leaders_cleanup_short(d, monkeypatch):
     leader five seconds later. The time allowed for an election counts from the loss of the leader, not from Ctrl-C."""
     leads = threading.Event()
     may_return = threading.Event()
+    copy = copy_of(d)
     leader_checks = [(5.0, True), (5.1, False), (5.2, True)]  # the time, and whether there is a leader
     now = 0.0
 
@@ -86,12 +86,13 @@ def test_a_short_election_does_not_cut_a_leaders_cleanup_short(d, monkeypatch):
             may_return.set()
             return True
         now, answer = leader_checks.pop(0)
+        copy._leaderless_since = now
         return answer
 
     candidate = d.run_as_leader("leader", lambda held: leads.set() or may_return.wait(60))
     assert leads.wait(60)
-    monkeypatch.setattr(leadership, "clock", lambda: now)
-    monkeypatch.setattr(type(copy_of(d)), "has_leader", property(has_leader))
+    monkeypatch.setattr(copy, "clock", lambda: now)
+    monkeypatch.setattr(type(copy), "has_leader", property(has_leader))
     try:
         raise KeyboardInterrupt
     except KeyboardInterrupt:

@@ -21,6 +21,7 @@ import pytest
 from replidict import Options, OutcomeUnknown, ReadTimeout, ReplicatedDict
 from replidict.raft import replication
 from replidict.runtime.gil import HAS_GIL
+from replidict.storage import last_run
 from replidict.storage.high_water_mark import HighWaterMark
 from tests.support.clusters import (
     Dict,
@@ -204,8 +205,8 @@ def test_restart_of_all(tmp_path: Path, stack: ExitStack) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("share", [False, True])
 def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, stack: ExitStack, share: bool) -> None:
-    """A node that restarts alone can't tell whether the last write in its log was committed, and so whether it was ever
-    read. Plain reads time out until there is a leader, and then include the write."""
+    """After a crash, a node that restarts alone can't tell whether the last write in its log was committed, and so
+    whether it was ever read. Plain reads time out until there is a leader, and then include the write."""
     from tests.support.http import assert_problem, client_of  # `tools.release` runs other tests of this file without it
 
     addresses = free_addresses(3)
@@ -222,6 +223,7 @@ def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, st
     write = partial(leader.set, "a", "new", timeout=0.2)
     wait_until(lambda: raised_by(write) is OutcomeUnknown, "the write is in the leader's log")
     leader.close()
+    (tmp_path / f"n{number}" / last_run.NAME).unlink()  # as after a crash, there is no record of a close
     how: dict[str, Any] = {"share": True, "timeout": 60} if share else {"timeout": 0.2}
     reopened = stack.enter_context(open_member(tmp_path, addresses, number, **how))
     if share:  # opening starts a node process, which may take longer than the reads should wait
@@ -246,7 +248,7 @@ def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, st
         lambda: reopened.transact(lambda t: t["a"]),
         lambda: asyncio.run(reopened.aio.get("a")),
     ]
-    reason = r"was closed during.*no leader has brought it up to date|waits for a leader to confirm"
+    reason = r"was killed.*no leader has brought it up to date|waits for a leader to confirm"
     with ThreadPoolExecutor(len(reads)) as threads:  # each read waits until it times out
         for read in [threads.submit(each) for each in reads]:
             with pytest.raises(ReadTimeout, match=reason):

@@ -55,6 +55,8 @@ class AllFaults(Nemesis):
             kinds += [kind for kind in ("disk hangs", "disk of the leader hangs") if other.random() < 0.2]
             links = random.Random(f"{cluster.seed} links")
             kinds += [kind for kind in ("narrow one way", "large messages stall") if links.random() < 0.15]
+            closes = random.Random(f"{cluster.seed} closes")
+            kinds += [kind for kind in ("close", "close of all") if closes.random() < 0.25]
         pace = rng.choice((0.3, 1.0, 2.0, 5.0)), rng.choice((0.05, 0.5, 2.0, 5.0))
         super().__init__(cluster, rng, drift=drift, kinds=kinds, pace=pace)
         self._table |= {
@@ -68,6 +70,8 @@ class AllFaults(Nemesis):
             "damaged snapshot": self._damage,
             "backups": self._back_up,
             "clone": self._clone,
+            "close": lambda: self._close(self._rng.choice((self._leader(), None)) or self._machine()),
+            "close of all": self._close_all,
             "outage": self._outage_with_reboots,
             "narrow one way": partial(self._limit_one_way, cluster.network.bandwidth, (3_000, 10_000, 30_000)),
             "large messages stall": partial(self._limit_one_way, cluster.network.mtu, (300, 1400)),
@@ -91,6 +95,22 @@ class AllFaults(Nemesis):
         if machine.node is None:
             disk_of(machine).full = False
         super()._start(machine)
+
+    def _close(self, machine: Machine) -> bool:
+        """Close a node cleanly, and start it again later, perhaps after a reboot."""
+        if self._stopped or not machine.reachable:
+            return False
+        self._cluster.checker.states.close(machine)
+        if self._rng.random() < 0.5:
+            machine.reboot(self._rng.uniform(1.0, 100.0))
+        self._later(partial(self._start, machine))
+        return True
+
+    def _close_all(self) -> bool:
+        """Close all nodes at about the same time, so that the last ones have no majority."""
+        for machine in self._cluster.machines.values():
+            self._cluster.loop.after(self._rng.uniform(0.0, 0.5), partial(self._close, machine))
+        return True
 
     def _outage_with_reboots(self) -> bool:
         """Kill all nodes. Some machines are rebooted, or their disks move to machines with any other uptime, so only

@@ -58,6 +58,9 @@ class StateChecks:
         self.first_applied = 0
         self._shown: dict[str, int] = {}  # node id -> last revision that plain reads may have seen
         self._opened: dict[str, tuple[float, int]] = {}  # address -> time and commit index, until its first read
+        self._closed: dict[tuple[str, int], tuple[int, bool]] = {}
+        """For the next run of each closed node, by node id and incarnation: the revision that readers saw at the close,
+        and whether keys were hidden ahead of the log."""
         self.rules: list[Callable[[StateMachine], str | None]] = []
         """Functions that check every state on every node, and return what is wrong with it, or None."""
 
@@ -106,6 +109,30 @@ class StateChecks:
             if revision < before:
                 raise Violation("plain reads", f"{machine.address} shows revision {revision} after {before}")
             self._shown[machine.disk.node_id] = revision
+
+    def close(self, machine: Machine) -> None:
+        """Close a node, and remember what it must show when it is started again."""
+        node = machine.node
+        was_shown = node.is_readable or node.is_unconfirmed
+        seen = node.machine.shown_revision, bool(node.machine.hidden)
+        disk_faults = machine.disk.hits
+        machine.close()
+        if was_shown and machine.disk.hits == disk_faults:
+            self._closed[machine.disk.node_id, machine.incarnation + 1] = seen
+
+    def reopened(self, machine: Machine) -> None:
+        """Check that a closed node needs no leader to be readable again, unless it had hidden expired keys. Then those
+        must not come back."""
+        seen = self._closed.pop((machine.disk.node_id, machine.incarnation), None)
+        if seen is None:
+            return
+        revision, had_hidden_keys = seen
+        node = machine.node
+        if not (node.is_readable or node.is_unconfirmed):
+            if not had_hidden_keys:
+                raise Violation("after a close", f"{machine.address} was closed, but refuses plain reads")
+        elif (shown := node.machine.shown_revision) < revision:
+            raise Violation("plain reads", f"{machine.address} shows revision {shown}, and {revision} before its close")
 
     def started(self, machine: Machine) -> None:
         """Remember what a node's first read must see."""

@@ -73,6 +73,19 @@ def disks_move_to_machines_that_have_run_longer(cluster: Cluster) -> None:
     _pass(cluster, 3.0)
 
 
+def a_leader_is_closed_as_a_key_expires(cluster: Cluster) -> None:
+    """It has lost its majority, so it only hides the key. It is closed and started alone."""
+    cluster.start()
+    first = wait_for_leader(cluster)
+    _store(first, ["key"], 0.2)
+    for machine in cluster.machines.values():
+        if machine is not first:
+            machine.crash(silently=True)
+    until(cluster, lambda: bool(first.node.machine.hidden), "the key is hidden")
+    cluster.checker.states.close(first)
+    first.start()
+
+
 def _one_clock_is_ahead(cluster: Cluster, *, restarts: bool, records: bool = True) -> None:
     """After an outage, one node has counted it and the others, which were rebooted, have not. A key is stored under one
     of the others. Then the first node becomes the leader, and the key must not expire."""

@@ -24,6 +24,7 @@ The cost of each check is proportional to what has changed.
 - Expiry, locks and fences: see `check_coordination`.
 - Freshness and leases: a node that considers itself up to date, or holds a lease, is right.
 - Plain reads: what a node shows never goes back, even after a restart.
+- After a close: a node that was closed is readable without a leader, unless it had hidden keys ahead of the log.
 - First reads: a node shows everything that was committed before it started, unless it has waited in vain for a leader.
 """
 
@@ -200,6 +201,7 @@ class Checker(Observer):
         view.applied = applied
         view.revision = revision
         self.states.shown(machine)
+        self.states.reopened(machine)
         self.states.first_read(machine)
         self.autopilot.stepped(machine)
         fresh = engine.read_index.fresh_as_of

@@ -15,8 +15,9 @@ from replidict.node.raft_node import RaftNode
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.engine import Engine
 from replidict.raft.forwarding import Forwarding
+from replidict.storage.last_run import LastRun
 from replidict.testing.simulator.network import SimulatedTransport
-from tests.simulator import scenarios
+from tests.simulator import expiry_scenarios, scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 
 
@@ -36,6 +37,23 @@ def no_fallback_after_a_kill() -> Replacements:
             self.show_copy()
 
     yield RaftNode, "_allow_reads_if_ready", show_if_due
+
+
+@mutant("after a close", scenario=scenarios.a_leader_is_closed_during_a_write)
+def a_close_is_recorded() -> Replacements:
+    """A node that was closed during a write refuses plain reads, as if it had been killed."""
+    yield LastRun, "take_record_of_close", lambda self: False
+
+
+@mutant("plain reads", scenario=expiry_scenarios.a_leader_is_closed_as_a_key_expires)
+def hidden_keys_count_as_shown() -> Replacements:
+    """A key that readers saw expire is back after a close."""
+
+    def note_closed(self: LastRun, shown: int | None) -> None:
+        original(self, self._store._machine.applied_index)
+
+    original = LastRun.note_closed
+    yield LastRun, "note_closed", note_closed
 
 
 @mutant("first reads", scenario=scenarios.a_reopened_node_waits_for_a_leader)
