@@ -36,6 +36,11 @@ def state_digest(machine: StateMachine) -> bytes:
     return hashlib.blake2b(_encode(state), digest_size=8).digest()
 
 
+def _visible_revision(machine: StateMachine) -> int:
+    """Return the revision whose keys readers see. Hiding expired keys anticipates the next one."""
+    return machine.revision + bool(machine.hidden)
+
+
 class Effect:
     """The log index and the result of a write that has a marker in its value."""
 
@@ -114,7 +119,7 @@ class StateChecks:
         """Close a node, and remember what it must show when it is started again."""
         node = machine.node
         was_shown = node.is_readable or node.is_unconfirmed
-        seen = node.machine.shown_revision, bool(node.machine.hidden)
+        seen = _visible_revision(node.machine), bool(node.machine.hidden)
         disk_faults = machine.disk.hits
         machine.close()
         if was_shown and machine.disk.hits == disk_faults:
@@ -131,7 +136,7 @@ class StateChecks:
         if not (node.is_readable or node.is_unconfirmed):
             if not had_hidden_keys:
                 raise Violation("after a close", f"{machine.address} was closed, but refuses plain reads")
-        elif (shown := node.machine.shown_revision) < revision:
+        elif (shown := _visible_revision(node.machine)) < revision:
             raise Violation("plain reads", f"{machine.address} shows revision {shown}, and {revision} before its close")
 
     def started(self, machine: Machine) -> None:
