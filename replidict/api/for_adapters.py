@@ -223,6 +223,12 @@ class DatedWrites:
         """See `set_many`."""
         await self.d.aio._driver.run(self._storing, values, ttl)
 
+    def set_if(self, key: str, value: Any, revision: int, ttl: float) -> bool:
+        """Store a value if the key has this revision. Returns whether it was stored."""
+        core = self.d._core
+        modifiers = _dated(ttl)
+        return core.run(core.operations.set_if, key, value, revision, modifiers, core.seconds(self.timeout)) is not None
+
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Store a value if the key is absent, or its deadline has passed."""
         encoded = self.d._core.keyspace.encode(key)
@@ -248,13 +254,16 @@ class DatedWrites:
 
     def _storing(self, waiter: Waiter, values: Mapping[str, Any], ttl: float) -> Steps[int]:
         core = self.d._core
-        ttl_ms = milliseconds(ttl)
-        modifiers = Modifiers(ttl_ms, wall_ms=_now_ms() + ttl_ms)
-        return core.operations.set_many(waiter, values, modifiers, core.seconds(self.timeout))
+        return core.operations.set_many(waiter, values, _dated(ttl), core.seconds(self.timeout))
 
     def _incrementing(self, waiter: Waiter, key: str, by: int, ttl: float | None) -> Steps[Any]:
         core = self.d._core
         return core.operations.increment(waiter, key, by, 0, core.seconds(self.timeout), ttl, _now_ms())
+
+
+def _dated(ttl: float) -> Modifiers:
+    ttl_ms = milliseconds(ttl)
+    return Modifiers(ttl_ms, wall_ms=_now_ms() + ttl_ms)
 
 
 def _now_ms() -> int:

@@ -35,7 +35,7 @@ from replidict import (
     ReplidictError,
     Transaction,
 )
-from replidict.api.for_adapters import DatedWrites, Found, Lookup, fits
+from replidict.api.for_adapters import BlindWrite, DatedWrites, Found, Lookup, fits
 from replidict.contrib.keys import DIGEST_LENGTH, digest
 from replidict.errors import ValueTooLarge
 
@@ -50,6 +50,10 @@ TOLERANCE = 0.1
 cluster's time are not exact. After a slow ping, a connected process can be off by more. If it then stores a second key
 separately, as `add` and `touch` do, that key's `ttl` is too short. The key is ignored, and the entry expires only by
 its own `ttl`."""
+
+REPLACE_ATTEMPTS = 5
+"""How often `store` tries a conditional write. Of concurrent attempts, one succeeds, so this is enough for the five
+requests that a browser may send beside a logout."""
 
 
 def ttl_of(timeout: Any) -> float | None:
@@ -107,6 +111,10 @@ def log_dropped(error: ReplidictError) -> None:
 
 class NotSent(NotCommitted, ReadTimeout):
     """A write was not sent, because the read before it has timed out."""
+
+
+class EntryGone(Exception):
+    """An entry was not replaced, because it has been removed or has expired since it was read."""
 
 
 @contextmanager
@@ -293,11 +301,20 @@ class TimedEntries:
         """Return the keys that `delete_many` of the dict must remove for these entries."""
         return [each for key in keys for each in (key, *self.second_keys_to_delete([key]))]
 
-    def store(self, values: Mapping[str, Any], ttl: float | None) -> dict[str, ReplidictError]:
-        """Store entries. With a `ttl` of 0, remove them instead. Returns the error for each entry that `lacks_room`."""
+    def store(
+        self, values: Mapping[str, Any], ttl: float | None, revision: int | None = None
+    ) -> dict[str, ReplidictError]:
+        """Store entries. With a `ttl` of 0, remove them instead. Returns the error for each entry that `lacks_room`.
+
+        With a `revision`, `values` is one entry that was read at that revision. It is stored only if it still exists,
+        even if its value has changed. Otherwise, this raises `EntryGone`.
+        """
         try:
             if ttl == 0:
                 self.delete_many(values)
+            elif revision is not None:
+                [(key, value)] = values.items()
+                return self._replace(key, value, ttl, revision)
             elif ttl is not None and self._has_inline_deadlines():
                 self._dated.set_many(values, ttl)
             else:
@@ -312,6 +329,28 @@ class TimedEntries:
         pairs = [*values.items()]
         half = len(values) // 2
         return self.store(dict(pairs[:half]), ttl) | self.store(dict(pairs[half:]), ttl)
+
+    def _replace(self, key: str, value: Any, ttl: float | None, revision: int) -> dict[str, ReplidictError]:
+        """No command depends only on a key's existence, so make the write depend on the revision. If others keep
+        rewriting the entry, the last write is unconditional, because it might otherwise never succeed."""
+        for _ in range(REPLACE_ATTEMPTS):
+            if self._store_if(key, value, ttl, revision):
+                return {}
+            with before_a_write():
+                entry = self.read([key], linearizable=True)
+            latest_revision = entry.revision(key)
+            if latest_revision is None or entry.is_overdue(key):
+                raise EntryGone
+            revision = latest_revision
+        return self.store({key: value}, ttl)
+
+    def _store_if(self, key: str, value: Any, ttl: float | None, revision: int) -> bool:
+        """Store an entry and its deadline if the entry has this revision. Returns whether it was stored."""
+        if ttl is not None and self._has_inline_deadlines():
+            return self._dated.set_if(key, value, revision, ttl)
+        pairs = self._with_deadlines({key: value}, ttl)
+        write = BlindWrite({key: revision}, {each: (pairs[each], ttl) for each in pairs})
+        return write.commit(self.d) is not None
 
     async def aput(self, values: Mapping[str, Any], ttl: float | None) -> None:
         """Like `store`, but raise all errors."""

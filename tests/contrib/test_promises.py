@@ -29,6 +29,7 @@ from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 from replidict.testing import Cluster
 from replidict.testing.cluster import free_addresses
 from tests.support.adapters import django_cache
+from tests.support.adapters import downtime as downtime
 from tests.support.clusters import QUICK, alone, set_timeout, wait_until
 from tests.support.command import stdout_of
 from tests.support.error_reports import MARKER, OTHERS, leaks_of
@@ -309,16 +310,6 @@ def test_timeouts_that_are_over_at_once(replidict_dict):
     cache = key_value_cache(replidict_dict)
     cache.set("key", 1, 1e-9)
     assert cache.get("key") is None
-
-
-@pytest.fixture
-def downtime(monkeypatch):
-    """A function that advances the wall clock but not the cluster's, as a reboot of all machines does."""
-
-    def advance(seconds):
-        monkeypatch.setattr(time, "time", lambda before=time.time: before() + seconds)
-
-    return advance
 
 
 @each_cache

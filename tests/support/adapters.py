@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -15,6 +16,16 @@ def close_dicts() -> Iterator[None]:
     """Close what the adapters of the test have opened."""
     yield
     close_all()
+
+
+@pytest.fixture
+def downtime(monkeypatch):
+    """A function that advances the wall clock but not the cluster's, as a reboot of all machines does."""
+
+    def advance(seconds):
+        monkeypatch.setattr(time, "time", lambda before=time.time: before() + seconds)
+
+    return advance
 
 
 def django_cache(d, **options):

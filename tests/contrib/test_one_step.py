@@ -1,0 +1,189 @@
+"""What is one step in a library's Redis or database backend is one step here. Each test puts another call exactly
+between an adapter's read and what follows it."""
+
+import asyncio
+from contextvars import Context
+from dataclasses import replace
+from functools import partialmethod
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.conf import UserSettingsHolder, global_settings, settings
+from django.contrib.sessions.backends import cache as djangos
+from django.contrib.sessions.backends.base import UpdateError
+
+from replidict import EncodingError
+from replidict.contrib.django import SessionStore
+from replidict.contrib.entries import REPLACE_ATTEMPTS, TimedEntries
+from tests.support.adapters import django_cache
+from tests.support.adapters import downtime as downtime
+from tests.support.clusters import QUICK, alone
+from tests.support.internals import copy_of
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(params=[6, 5], ids="level {}".format)
+def d(tmp_path, request):
+    """A dict at a level at which deadlines are part of the ttl, and at one at which they are second keys."""
+    with alone(tmp_path / "d", "own", options=replace(QUICK, max_feature_level=request.param), timeout=60) as d:
+        yield d
+
+
+@pytest.fixture
+def after_reads(monkeypatch):
+    """A function that takes some calls, and makes one of them after each of the adapters' next reads. The calls run
+    outside the caller's context, as those of another request do."""
+    pending = []
+    is_busy = False
+
+    def interfere():
+        nonlocal is_busy
+        if pending and not is_busy:
+            is_busy = True
+            Context().run(pending.pop(0))
+            is_busy = False
+
+    def read(*arguments, original=TimedEntries.read, **named):
+        entries = original(*arguments, **named)
+        interfere()
+        return entries
+
+    async def aread(self, original, *arguments, **named):
+        entries = await original(self, *arguments, **named)
+        await asyncio.to_thread(interfere)
+        return entries
+
+    monkeypatch.setattr(TimedEntries, "read", read)
+    monkeypatch.setattr(TimedEntries, "aread", partialmethod(aread, TimedEntries.aread))
+    monkeypatch.setattr(TimedEntries, "alisting", partialmethod(aread, TimedEntries.alisting))
+    yield lambda *calls: pending.extend(calls)
+    assert not pending, "the adapter has made fewer reads than the test expects"
+
+
+# -- sessions ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def caches(d, monkeypatch):
+    """Django's caches, with the default settings. Afterwards, Django is unconfigured again, as other tests expect."""
+    unconfigured = settings._wrapped
+    settings._wrapped = UserSettingsHolder(global_settings)
+    caches = {"default": django_cache(d)}
+    monkeypatch.setattr(djangos, "caches", caches)
+    yield caches
+    settings._wrapped = unconfigured
+
+
+def logged_in(engine=SessionStore):
+    session = engine()
+    session["user"] = "ann"
+    session.set_expiry(600)
+    session.save()
+    return session
+
+
+def stored(session):
+    return SessionStore(session.session_key).load()
+
+
+def another_save(session):
+    """Return a call with which another request saves this session."""
+    other = SessionStore(session.session_key)
+    other["by"] = "other"
+    return other.save
+
+
+each_save = pytest.mark.parametrize(
+    "save", [lambda session: session.save(), lambda session: async_to_sync(session.asave)()], ids=["save", "asave"]
+)
+
+
+@each_save
+@pytest.mark.parametrize("other_saves", [0, REPLACE_ATTEMPTS - 1])
+def test_a_save_undoes_no_logout(d, caches, after_reads, save, other_saves):
+    """A save fails if the session is deleted after it was read, even if the save has had to try again. The cache's own
+    `set` still creates the key afterwards."""
+    session = logged_in()
+    after_reads(*[another_save(session)] * other_saves, SessionStore(session.session_key).flush)
+    with pytest.raises(UpdateError):
+        save(session)
+    assert list(d) == []
+    caches["default"].set(session.cache_key, {"user": "bob"})
+    assert stored(session) == {"user": "bob"}
+
+
+@pytest.mark.parametrize("other_saves", [0, 1, REPLACE_ATTEMPTS + 1])
+def test_the_last_save_wins(caches, after_reads, downtime, other_saves):
+    """A save succeeds even if another one follows each of its reads, and the session keeps a wall-clock deadline."""
+    session = logged_in()
+    session["by"] = "this"
+    after_reads(*[another_save(session)] * other_saves)
+    session.save()
+    assert stored(session)["by"] == "this"
+    downtime(3600)
+    assert stored(session) == {}
+
+
+def test_a_save_is_one_read_and_one_write(d, caches, monkeypatch):
+    """Without a conflict, protecting a logout costs no round trip."""
+    session = logged_in()
+    steps = []
+    read = TimedEntries.read
+    monkeypatch.setattr(TimedEntries, "read", lambda *arguments: steps.append("read") or read(*arguments))
+    monkeypatch.setattr(copy_of(d).proposals, "intercept", lambda _: steps.append("write"))
+    session.save()
+    assert steps == ["read", "write"]
+
+
+def test_a_session_may_have_the_largest_size(caches):
+    """A session just below `max_value_bytes` is saved. One above it raises an error, and keeps its old value."""
+    session = logged_in()
+    largest = "x" * (QUICK.max_value_bytes - 200)
+    session["large"] = largest
+    session.save()
+    session["large"] += "x" * 400
+    with pytest.raises(EncodingError):
+        session.save()
+    assert stored(session)["large"] == largest
+
+
+@each_save
+def test_a_save_runs_the_code_of_other_engines(caches, save):
+    """If the engine is combined with another subclass of Django's, that class's `save` or `asave` still runs."""
+
+    class Stamping(djangos.SessionStore):
+        def save(self, must_create=False):
+            self["stamp"] = "save"
+            super().save(must_create)
+
+        async def asave(self, must_create=False):
+            self["stamp"] = "asave"
+            await super().asave(must_create)
+
+    class Combined(SessionStore, Stamping):
+        pass
+
+    session = logged_in(Combined)
+    del session["stamp"]
+    save(session)
+    assert "stamp" in stored(session)
+
+
+@pytest.mark.parametrize("delete", [lambda cache, key: cache.delete(key), lambda cache, key: cache.delete_many([key])])
+def test_a_save_runs_the_set_of_a_subclass(caches, delete):
+    """A cache's own `set` may write other keys and versions, and may delete the session before it stores it."""
+
+    class Mirroring(type(caches["default"])):
+        def set(self, key, value, timeout):
+            super().set(key, value, timeout, version=2)
+            super().set("last", key)
+            delete(self, key)
+            super().set(key, value, timeout)
+
+    cache = caches["default"] = Mirroring("anywhere", {})
+    session = logged_in()
+    session["user"] = "bob"
+    session.save()
+    assert stored(session)["user"] == cache.get(session.cache_key, version=2)["user"] == "bob"
+    assert cache.get("last") == session.cache_key
