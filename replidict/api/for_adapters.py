@@ -424,6 +424,16 @@ def announce(d: ReplicatedDict[str, Any], key: str, value: Any, wait: bool) -> N
         core.copy.proposals.submit(Write(prepared.operation, prepared.size, do_nothing))
 
 
+def delete_with(d: ReplicatedDict[str, Any], key: str, others: Iterable[str], timeout: float | None) -> bool:
+    """Remove a key and some others in one revision. Returns whether that key was there, whatever the others were."""
+    core = d._core
+    encoded = [core.keyspace.encode(each) for each in (key, *others)]
+    delete = _prepared(cmd.Transact([], [cmd.Delete(each) for each in encoded]))
+    check_absent = cmd.Transact([(encoded[0], None)], [])
+    result = core.run(Waiter.write, Prepared(delete.operation, delete.size, check_absent), core.seconds(timeout))
+    return isinstance(result, list)  # the result is that of the check, which lists the key if it was there
+
+
 def delete_later(d: ReplicatedDict[str, Any], keys: Iterable[str]) -> None:
     """Remove keys as soon as the cluster takes writes, and before this process's later writes and linearizable reads.
     Never blocks. Nothing is removed if the dict is closed first.

@@ -35,7 +35,7 @@ from replidict import (
     ReplidictError,
     Transaction,
 )
-from replidict.api.for_adapters import BlindWrite, DatedWrites, Found, Lookup, fits
+from replidict.api.for_adapters import BlindWrite, DatedWrites, Found, Lookup, delete_with, fits
 from replidict.contrib.keys import DIGEST_LENGTH, digest
 from replidict.errors import ValueTooLarge
 
@@ -472,8 +472,10 @@ class TimedEntries:
 
     def delete(self, key: str) -> bool:
         """Remove an entry. Returns whether there was one. Of several concurrent calls, only one returns True."""
-        present = key in self.read([key], linearizable=True)
-        return self.d.delete_many(self.with_deadline_keys([key]), timeout=self._timeout) > 0 and present
+        if self.read([key], linearizable=True).is_overdue(key):
+            self.d.transact(self._remove_overdue, key, timeout=self._timeout)  # keeps an entry that was stored since
+            return False
+        return delete_with(self.d, key, self.second_keys_to_delete([key]), self._timeout)
 
     def delete_many(self, keys: Iterable[str]) -> None:
         """Remove entries."""

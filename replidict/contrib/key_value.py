@@ -31,7 +31,7 @@ from key_value.aio.stores.base import (
 from typing_extensions import override
 
 from replidict import EncodingError, ReplicatedDict
-from replidict.api.for_adapters import Lookup
+from replidict.api.for_adapters import Lookup, may_write
 from replidict.contrib.calls import ErrorsWithoutKeys, guarded
 from replidict.contrib.entries import DEADLINES, EntriesRead, TimedEntries, ttl_of
 from replidict.contrib.keys import DIGEST_LENGTH, fitted
@@ -113,9 +113,12 @@ class ReplidictStore(
         return TimedEntries(self._opener())
 
     @guarded
+    async def _listing(self, prefix: str, linearizable: bool) -> EntriesRead:
+        return await self._entries.alisting(prefix, linearizable)
+
     async def _listed(self, prefix: str, linearizable: bool) -> list[str]:
         """Return the keys of the entries that begin with `prefix`, without that prefix."""
-        seen = await self._entries.alisting(prefix, linearizable)
+        seen = await self._listing(prefix, linearizable)
         return [key.removeprefix(prefix) for key in seen.stored if key in seen]
 
     # -- entries ------------------------------------------------------------------------------------------------------
@@ -174,12 +177,16 @@ class ReplidictStore(
         dict_keys = set(self._keys(collection, keys))
         aio = entries.d.aio
         current = await entries.aread(dict_keys, linearizable=True)
-        overdue = sum(map(current.is_overdue, dict_keys))
+        overdue = set(filter(current.is_overdue, dict_keys))
+        # Delete overdue entries by their revisions, so that an entry that was stored since doesn't vanish uncounted.
+        revisions = {key: current.revision(key) for key in entries.with_deadline_keys(overdue)}
+        await asyncio.gather(*(aio.delete(key, revision=revision) for key, revision in revisions.items() if revision))
+        dict_keys -= overdue
         # Deadlines may be stored under second keys. Delete those with a separate command, so that they aren't counted.
         _, removed = await asyncio.gather(
             aio.delete_many(entries.second_keys_to_delete(dict_keys)), aio.delete_many(dict_keys)
         )
-        return max(removed - overdue, 0)
+        return removed
 
     # -- collections --------------------------------------------------------------------------------------------------
 
@@ -195,7 +202,10 @@ class ReplidictStore(
     @override
     async def _delete_collection(self, *, collection: str) -> bool:
         prefix = self._collection_prefix(collection)
-        had_entries = bool(await self._listed(prefix, linearizable=True))
+        seen = await self._listing(prefix, linearizable=True)
+        if not seen.stored and may_write(self._opener(), prefix):  # without that right, `_clear` raises the error
+            return False  # an entry that was stored since must not vanish unreported
+        had_entries = any(key in seen for key in seen.stored)
         await self._clear(prefix)
         return had_entries
 

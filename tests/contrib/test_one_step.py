@@ -13,9 +13,11 @@ from django.contrib.sessions.backends import cache as djangos
 from django.contrib.sessions.backends.base import UpdateError
 
 from replidict import EncodingError
+from replidict.contrib.cachelib import ReplidictCache
 from replidict.contrib.django import SessionStore
 from replidict.contrib.entries import REPLACE_ATTEMPTS, TimedEntries
-from tests.support.adapters import django_cache
+from replidict.contrib.key_value import ReplidictStore
+from tests.support.adapters import django_cache, key_value_cache
 from tests.support.adapters import downtime as downtime
 from tests.support.clusters import QUICK, alone
 from tests.support.internals import copy_of
@@ -187,3 +189,42 @@ def test_a_save_runs_the_set_of_a_subclass(caches, delete):
     session.save()
     assert stored(session)["user"] == cache.get(session.cache_key, version=2)["user"] == "bob"
     assert cache.get("last") == session.cache_key
+
+
+# -- deleting ---------------------------------------------------------------------------------------------------------
+
+each_cache = pytest.mark.parametrize("cache_in", [django_cache, ReplidictCache, key_value_cache])
+
+
+@each_cache
+@pytest.mark.parametrize("is_overdue", [False, True], ids=["absent", "overdue"])
+def test_delete_loses_no_flag(d, cache_in, after_reads, downtime, is_overdue):
+    """If an entry is stored during a `delete`, either that call or the next one returns True."""
+    cache = cache_in(d)
+    if is_overdue:
+        cache.set("dirty", 1, 600)
+        downtime(3600)
+    after_reads(lambda: cache_in(d).set("dirty", 2, 600))
+    assert [cache.delete("dirty"), cache.delete("dirty")].count(True) == 1
+    assert list(d) == []
+
+
+@each_cache
+def test_delete_counts_only_a_live_entry(d, cache_in, after_reads, downtime):
+    """`delete` returns False if only the second key is left, or if the entry is overdue. It removes both kinds."""
+    cache = cache_in(d)
+    cache.set("flag", 1, 600)
+    entry_key = next(iter(d))
+    after_reads(lambda: d.delete(entry_key))
+    assert not cache.delete("flag") and list(d) == []
+    cache.set("flag", 1, 600)
+    downtime(3600)
+    assert not cache.delete("flag") and list(d) == []
+
+
+def test_destroying_a_collection_loses_no_entry(d, after_reads):
+    """If an entry is stored while an empty collection is destroyed, either that call or the next one returns True."""
+    store = ReplidictStore(d)
+    after_reads(lambda: asyncio.run(ReplidictStore(d).put("key", {}, collection="flags")))
+    results = [asyncio.run(store.destroy_collection("flags")) for _ in range(2)]
+    assert results.count(True) == 1

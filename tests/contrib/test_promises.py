@@ -10,7 +10,6 @@ from contextlib import ExitStack
 from dataclasses import replace
 from decimal import Decimal
 from functools import partial
-from types import SimpleNamespace
 
 import limits.aio.strategies
 import limits.strategies
@@ -28,7 +27,7 @@ from replidict.contrib.key_value import ReplidictStore
 from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 from replidict.testing import Cluster
 from replidict.testing.cluster import free_addresses
-from tests.support.adapters import django_cache
+from tests.support.adapters import django_cache, key_value_cache
 from tests.support.adapters import downtime as downtime
 from tests.support.clusters import QUICK, alone, set_timeout, wait_until
 from tests.support.command import stdout_of
@@ -60,17 +59,6 @@ def replidict_dict(tmp_path, request):
 
 def run_if_coroutine(found):
     return asyncio.run(found) if inspect.iscoroutine(found) else found
-
-
-def key_value_cache(d, **arguments):
-    """The store for py-key-value, with the methods of a cache."""
-    store = ReplidictStore(d, **arguments)
-    return SimpleNamespace(
-        get=lambda key: (asyncio.run(store.get(key)) or {}).get("value"),
-        set=lambda key, value, timeout: asyncio.run(store.put(key, {"value": value}, ttl=timeout or None)),
-        delete=lambda key: asyncio.run(store.delete(key)),
-        clear=lambda: asyncio.run(store.destroy()),
-    )
 
 
 def limiters(d, **arguments):

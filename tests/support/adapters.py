@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 
 from replidict.contrib import django
+from replidict.contrib.key_value import ReplidictStore
 from replidict.contrib.opened import close_all
 
 
@@ -35,3 +38,14 @@ def django_cache(d, **options):
         _dict = d
 
     return Cache("anywhere", {"OPTIONS": options})
+
+
+def key_value_cache(d, **arguments):
+    """The store for py-key-value, with the methods of a cache."""
+    store = ReplidictStore(d, **arguments)
+    return SimpleNamespace(
+        get=lambda key: (asyncio.run(store.get(key)) or {}).get("value"),
+        set=lambda key, value, timeout: asyncio.run(store.put(key, {"value": value}, ttl=timeout or None)),
+        delete=lambda key: asyncio.run(store.delete(key)),
+        clear=lambda: asyncio.run(store.destroy()),
+    )
