@@ -70,6 +70,8 @@ class Stored:
     """A key that was found."""
 
     revision: int
+    position: int
+    """The key's place in the insertion order. It changes only if the key is removed and stored again."""
     ttl: float | None
     expires: float | None
     """When the key expires, in seconds on the cluster's clock. Unlike `ttl`, this can be compared between reads."""
@@ -188,6 +190,7 @@ def _lookup_result(core: DictCore[str, Any], located: list[_Located]) -> Found:
     return {
         key: Stored(
             item.revision,
+            item.position,
             None if deadline is None else seconds_until(deadline, core.copy),
             None if deadline is None else deadline / 1000,
             wall_ms,

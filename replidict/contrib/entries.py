@@ -183,6 +183,10 @@ class EntriesRead:
         """Return the revision of an entry or of a second key, or None if it is absent."""
         return self._found[key].revision if key in self._found else None
 
+    def position(self, key: str) -> int | None:
+        """Return an entry's `Stored.position`, or None if it is absent or overdue."""
+        return self._found[key].position if key in self else None
+
     def _deadline_of(self, key: str) -> float | None:
         """Return the Unix time at which an entry expires, or None if no deadline applies to it."""
         entry = self._found.get(key)

@@ -303,10 +303,10 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     @_as_async_result
     def get_member_capabilities(self, group_id: bytes, member_id: bytes) -> Capabilities | None:
         self._d.barrier()
-        key = _members(group_id, member_id)
-        if key not in self._d:
-            raise coordination.MemberNotJoined(group_id, member_id)
-        capabilities: Capabilities | None = self._d[key]
+        try:
+            capabilities: Capabilities | None = self._d[_members(group_id, member_id)]
+        except KeyError:
+            raise coordination.MemberNotJoined(group_id, member_id) from None
         return capabilities
 
     @override

@@ -4,7 +4,7 @@ between an adapter's read and what follows it."""
 import asyncio
 from contextvars import Context
 from dataclasses import replace
-from functools import partialmethod
+from functools import partial, partialmethod
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -12,7 +12,7 @@ from django.conf import UserSettingsHolder, global_settings, settings
 from django.contrib.sessions.backends import cache as djangos
 from django.contrib.sessions.backends.base import UpdateError
 
-from replidict import EncodingError
+from replidict import EncodingError, ReplicatedDict
 from replidict.contrib.cachelib import ReplidictCache
 from replidict.contrib.django import SessionStore
 from replidict.contrib.entries import REPLACE_ATTEMPTS, TimedEntries
@@ -228,3 +228,52 @@ def test_destroying_a_collection_loses_no_entry(d, after_reads):
     after_reads(lambda: asyncio.run(ReplidictStore(d).put("key", {}, collection="flags")))
     results = [asyncio.run(store.destroy_collection("flags")) for _ in range(2)]
     assert results.count(True) == 1
+
+
+# -- counting ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def renew_during_increments(d, monkeypatch):
+    """A function that makes the counter "hits" absent during some increments, and adds it again right after each."""
+    cache = django_cache(d)
+
+    def renew(times):
+        def increment(*arguments, original=ReplicatedDict.increment, **named):
+            nonlocal times
+            if not times:
+                return original(*arguments, **named)
+            times -= 1
+            cache.delete("hits")
+            try:
+                return original(*arguments, **named)
+            finally:
+                cache.add("hits", 10, 600)
+
+        monkeypatch.setattr(ReplicatedDict, "increment", increment)
+
+    return renew
+
+
+@pytest.mark.parametrize("delta", [1, 0.5])
+def test_incr_of_a_renewed_counter(d, renew_during_increments, delta):
+    """If a counter ends during `incr` and is added again, the new one is incremented. If that keeps happening, the
+    counter is not found."""
+    cache = django_cache(d)
+    cache.set("hits", 0, 600)
+    renew_during_increments(1)
+    assert cache.incr("hits", delta) == 10 + delta
+    renew_during_increments(100)
+    with pytest.raises(ValueError, match="not found"):
+        cache.incr("hits", delta)
+
+
+@pytest.mark.parametrize(("value", "error"), [("text", TypeError), (1.7e308, OverflowError)])
+def test_incr_reports_a_bad_value(d, after_reads, value, error):
+    """A value that can't be incremented is not taken for a missing key, even if it is rewritten meanwhile."""
+    cache = django_cache(d)
+    rewrite = partial(cache.set, "key", value)
+    rewrite()
+    after_reads(rewrite, rewrite)
+    with pytest.raises(error):
+        cache.incr("key", 1.7e308)

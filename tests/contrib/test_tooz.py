@@ -16,7 +16,7 @@ import tooz
 from tooz import coordination
 from tooz.coordination import CoordinationDriver, get_coordinator
 
-from replidict import NotCommitted, OutcomeUnknown
+from replidict import NotCommitted, OutcomeUnknown, ReplicatedDict
 from replidict.testing import fail_next
 from replidict.testing.cluster import free_addresses
 from tests.contrib.foreign_suites import run_tests
@@ -96,6 +96,21 @@ def test_a_process_that_dies_leaves(here: CoordinationDriver, tmp_path: Path) ->
 
     wait_until(has_both_events, "that member has left, and this one leads")
     assert here.get_leader(b"group").get() == b"here" and here.get_members(b"group").get() == set()
+
+
+def test_capabilities_of_a_member_that_leaves(here: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a member leaves just before its capabilities are read, the error is `MemberNotJoined`."""
+    here.join_group_create(b"group")
+    assert here.get_member_capabilities(b"group", b"here").get() is None
+    read = ReplicatedDict.__getitem__
+
+    def leave_and_read(d: Any, key: str) -> Any:
+        here.leave_group(b"group").get()
+        return read(d, key)
+
+    monkeypatch.setattr(ReplicatedDict, "__getitem__", leave_and_read)
+    with pytest.raises(coordination.MemberNotJoined):
+        here.get_member_capabilities(b"group", b"here").get()
 
 
 def test_heartbeats_bring_members_back(here: Any) -> None:
