@@ -8,10 +8,12 @@ the scheduler call any function, because a job contains the name of its function
 Rules:
 
 1. A scheduler runs jobs only while it can reach a majority of the cluster. If `leader` is given, the scheduler must
-   also be the elected leader. It is a candidate only while it is running, not while it is paused.
+   also be the elected leader. It is a candidate only while it is running, not while it is paused. If either is in
+   doubt after a job, the rest of the batch of due jobs is left for later, or for another scheduler.
 2. After running a job, a scheduler changes only the job's next run time, and only if no other process has changed it in
    the meantime.
-3. If the scheduler runs a job but can't store its next run time, it runs no more jobs until that write succeeds.
+3. If the scheduler runs a job but can't store its next run time, it starts no new batch until that write succeeds.
+   After a refusal such as a full disk, it finishes the present batch, whose jobs would otherwise misfire.
 4. In the scheduler's thread, only `get_due_jobs` propagates the dict's errors: APScheduler then retries after
    `jobstore_retry_interval`. An error from any other method would kill the thread.
 5. A job that can't be restored in this process, for example because a module is missing, is kept for other schedulers.
@@ -55,6 +57,7 @@ from replidict import (
     EncodingError,
     Held,
     Leadership,
+    NotCommitted,
     ReplicatedDict,
     ReplidictError,
     Transaction,
@@ -100,6 +103,9 @@ class ReplidictJobStore(BaseJobStore):
     """Stores jobs in a `ReplicatedDict`, which the schedulers of several processes and machines can share.
 
     When one process adds, changes or removes a job, the schedulers of the other processes notice it at once.
+
+    Jobs that are due together are started one by one. If the scheduler loses its leadership or the majority meanwhile,
+    it leaves the others in the store, where their `misfire_grace_time` decides whether they still run.
 
     If a scheduler is shut down just after it has started a one-off job, APScheduler fails to remove the job, so it may
     run again. This happens with any store.
@@ -173,6 +179,8 @@ class ReplidictJobStore(BaseJobStore):
         self._due: dict[str, tuple[Job, dt.datetime]] = {}
         """The due jobs that the scheduler is currently submitting. Maps the id of each job to the job and the time at
         which it was due. The scheduler's lock protects this dict."""
+        self._batch: list[Job] = []
+        """The list that `get_due_jobs` returned last. Emptying it ends APScheduler's loop over it (rule 1)."""
         self._looked_up: tuple[Job, BaseTrigger, dt.datetime | None] | None = None
         """The job that `lookup_job` returned last, with its trigger and next run time as of that call."""
         self._unstored_times: dict[str, tuple[dt.datetime, dt.datetime | None]] = {}
@@ -313,11 +321,16 @@ class ReplidictJobStore(BaseJobStore):
         if self._correct_times(stored_jobs):
             stored_jobs = self._stored_jobs()
         jobs = list(self._jobs(stored_jobs, now))
+        if not self._leads():  # the leadership may have ended while this call waited for a majority
+            return []
         self._due = {job.id: (job, job.next_run_time) for job in jobs if job.next_run_time is not None}
+        self._batch = jobs
         return jobs
 
     @override
     def get_next_run_time(self) -> dt.datetime | None:
+        if not self._batch:  # APScheduler calls this after its loop, so the jobs that are still due have not run
+            self._due = {}
         if not self._leads():
             return None
         try:
@@ -449,11 +462,16 @@ class ReplidictJobStore(BaseJobStore):
         except ReplidictError as error:
             self._unstored_times[job_id] = due, next_run
             self._logger.error(
-                'Job "%s" has run, but its next run time could not be stored. Until it is, this scheduler runs no more '
-                "jobs from this store. If another scheduler takes over, it may run the job again: %s",
+                'Job "%s" has run, but its next run time could not be stored. Until it is, this scheduler fetches no '
+                "more jobs from this store. If another scheduler takes over, it may run the job again: %s",
                 job_id,
                 error,
             )
+            # The subclasses of `NotCommitted` are refusals, which cast no doubt on the majority.
+            if isinstance(error, TimeoutError) or type(error) is NotCommitted:
+                self._batch.clear()
+        if not self._leads():
+            self._batch.clear()
 
     def _correct_times(self, stored_jobs: list[_Listed]) -> bool:
         """Replace the next run times that come from a wrong clock. Returns whether there were any."""

@@ -398,6 +398,62 @@ def test_nothing_is_due_without_a_majority() -> None:
             store.get_due_jobs(NOW)
 
 
+def run_batch(store, after_first):
+    """Do what APScheduler's loop does with one-off jobs, and call `after_first` once the first job has been started.
+    Returns the ids of the jobs that were started."""
+    started = []
+    for due in store.get_due_jobs(NOW):
+        started.append(due.id)
+        if len(started) == 1:
+            after_first()
+        store.remove_job(due.id)
+    store.get_next_run_time()
+    return started
+
+
+@pytest.mark.parametrize(("error", "batch"), [(NotCommitted, "a"), (OutcomeUnknown, "a"), (DiskFull, "abc")])
+def test_a_batch_ends_if_the_majority_is_in_doubt(replidict_dict, error, batch):
+    """If no majority confirms the write after a job, the other due jobs wait for the next batch. After a refusal, they
+    run at once. Either way, each job runs once."""
+    store = ReplidictJobStore(replidict_dict)
+    for name in "abc":
+        store.add_job(job(name))
+    started = run_batch(store, lambda: fail_next(replidict_dict, error))
+    assert started == [*batch]
+    started += run_batch(store, nothing)
+    assert started == [*"abc"] and len(replidict_dict) == 0
+
+
+@pytest.fixture
+def leading(replidict_dict):
+    """A store that leads and has three due jobs, and a function that ends its leadership."""
+    store = ReplidictJobStore(replidict_dict, leader="jobs")
+    leadership = SimpleNamespace(is_leader=True)
+    store._scheduler = BackgroundScheduler(timezone="UTC")
+    store._leadership = leadership
+    for name in "abc":
+        store.add_job(job(name))
+    return store, lambda: setattr(leadership, "is_leader", False)
+
+
+def test_a_batch_ends_with_the_leadership(replidict_dict, leading):
+    """A scheduler that is deposed starts no further job. The jobs that it has left are ordinary ones again, so removing
+    one that is gone is an error."""
+    store, depose = leading
+    assert run_batch(store, depose) == ["a"]
+    assert list(replidict_dict) == ["apscheduler/b", "apscheduler/c"]
+    ReplidictJobStore(replidict_dict).remove_job("b")
+    with pytest.raises(JobLookupError):
+        store.remove_job("b")
+
+
+def test_no_batch_begins_after_the_leadership(leading, monkeypatch):
+    """A scheduler that is deposed while it waits for a majority starts no job."""
+    store, depose = leading
+    monkeypatch.setattr(ReplicatedDict, "barrier", lambda _: depose())
+    assert store.get_due_jobs(NOW) == []
+
+
 def test_only_the_leader_runs_jobs(replidict_cluster: Cluster) -> None:
     """Jobs run only in the leader's scheduler, wherever they were added. When it shuts down, another one takes over."""
     a, b = (ReplidictJobStore(replidict_cluster[i], leader="jobs") for i in (0, 1))
