@@ -180,7 +180,8 @@ class ReplidictStore(
         overdue = set(filter(current.is_overdue, dict_keys))
         # Delete overdue entries by their revisions, so that an entry that was stored since doesn't vanish uncounted.
         revisions = {key: current.revision(key) for key in entries.with_deadline_keys(overdue)}
-        await asyncio.gather(*(aio.delete(key, revision=revision) for key, revision in revisions.items() if revision))
+        deletions = [aio.delete(key, revision=revision) for key, revision in revisions.items() if revision]
+        await asyncio.gather(*deletions)
         dict_keys -= overdue
         # Deadlines may be stored under second keys. Delete those with a separate command, so that they aren't counted.
         _, removed = await asyncio.gather(
