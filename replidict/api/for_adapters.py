@@ -70,6 +70,8 @@ class Stored:
     """A key that was found."""
 
     revision: int
+    position: int
+    """The key's place in the insertion order. It changes only if the key is removed and stored again."""
     ttl: float | None
     expires: float | None
     """When the key expires, in seconds on the cluster's clock. Unlike `ttl`, this can be compared between reads."""
@@ -188,6 +190,7 @@ def _lookup_result(core: DictCore[str, Any], located: list[_Located]) -> Found:
     return {
         key: Stored(
             item.revision,
+            item.position,
             None if deadline is None else seconds_until(deadline, core.copy),
             None if deadline is None else deadline / 1000,
             wall_ms,
@@ -223,6 +226,12 @@ class DatedWrites:
         """See `set_many`."""
         await self.d.aio._driver.run(self._storing, values, ttl)
 
+    def set_if(self, key: str, value: Any, revision: int, ttl: float) -> bool:
+        """Store a value if the key has this revision. Returns whether it was stored."""
+        core = self.d._core
+        modifiers = _dated(ttl)
+        return core.run(core.operations.set_if, key, value, revision, modifiers, core.seconds(self.timeout)) is not None
+
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Store a value if the key is absent, or its deadline has passed."""
         encoded = self.d._core.keyspace.encode(key)
@@ -248,13 +257,16 @@ class DatedWrites:
 
     def _storing(self, waiter: Waiter, values: Mapping[str, Any], ttl: float) -> Steps[int]:
         core = self.d._core
-        ttl_ms = milliseconds(ttl)
-        modifiers = Modifiers(ttl_ms, wall_ms=_now_ms() + ttl_ms)
-        return core.operations.set_many(waiter, values, modifiers, core.seconds(self.timeout))
+        return core.operations.set_many(waiter, values, _dated(ttl), core.seconds(self.timeout))
 
     def _incrementing(self, waiter: Waiter, key: str, by: int, ttl: float | None) -> Steps[Any]:
         core = self.d._core
         return core.operations.increment(waiter, key, by, 0, core.seconds(self.timeout), ttl, _now_ms())
+
+
+def _dated(ttl: float) -> Modifiers:
+    ttl_ms = milliseconds(ttl)
+    return Modifiers(ttl_ms, wall_ms=_now_ms() + ttl_ms)
 
 
 def _now_ms() -> int:
@@ -413,6 +425,16 @@ def announce(d: ReplicatedDict[str, Any], key: str, value: Any, wait: bool) -> N
         core.run(Waiter.write, prepared, core.timeout)
     elif core.copy.proposals.queued < ANNOUNCED_MAX:
         core.copy.proposals.submit(Write(prepared.operation, prepared.size, do_nothing))
+
+
+def delete_with(d: ReplicatedDict[str, Any], key: str, others: Iterable[str], timeout: float | None) -> bool:
+    """Remove a key and some others in one revision. Returns whether that key was there, whatever the others were."""
+    core = d._core
+    encoded = [core.keyspace.encode(each) for each in (key, *others)]
+    delete = _prepared(cmd.Transact([], [cmd.Delete(each) for each in encoded]))
+    check_absent = cmd.Transact([(encoded[0], None)], [])
+    result = core.run(Waiter.write, Prepared(delete.operation, delete.size, check_absent), core.seconds(timeout))
+    return isinstance(result, list)  # the result is that of the check, which lists the key if it was there
 
 
 def delete_later(d: ReplicatedDict[str, Any], keys: Iterable[str]) -> None:

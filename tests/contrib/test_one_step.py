@@ -1,0 +1,279 @@
+"""What is one step in a library's Redis or database backend is one step here. Each test puts another call exactly
+between an adapter's read and what follows it."""
+
+import asyncio
+from contextvars import Context
+from dataclasses import replace
+from functools import partial, partialmethod
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.conf import UserSettingsHolder, global_settings, settings
+from django.contrib.sessions.backends import cache as djangos
+from django.contrib.sessions.backends.base import UpdateError
+
+from replidict import EncodingError, ReplicatedDict
+from replidict.contrib.cachelib import ReplidictCache
+from replidict.contrib.django import SessionStore
+from replidict.contrib.entries import REPLACE_ATTEMPTS, TimedEntries
+from replidict.contrib.key_value import ReplidictStore
+from tests.support.adapters import django_cache, key_value_cache
+from tests.support.adapters import downtime as downtime
+from tests.support.clusters import QUICK, alone
+from tests.support.internals import copy_of
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(params=[6, 5], ids="level {}".format)
+def d(tmp_path, request):
+    """A dict at a level at which deadlines are part of the ttl, and at one at which they are second keys."""
+    with alone(tmp_path / "d", "own", options=replace(QUICK, max_feature_level=request.param), timeout=60) as d:
+        yield d
+
+
+@pytest.fixture
+def after_reads(monkeypatch):
+    """A function that takes some calls, and makes one of them after each of the adapters' next reads. The calls run
+    outside the caller's context, as those of another request do."""
+    pending = []
+    is_busy = False
+
+    def interfere():
+        nonlocal is_busy
+        if pending and not is_busy:
+            is_busy = True
+            Context().run(pending.pop(0))
+            is_busy = False
+
+    def read(*arguments, original=TimedEntries.read, **named):
+        entries = original(*arguments, **named)
+        interfere()
+        return entries
+
+    async def aread(self, original, *arguments, **named):
+        entries = await original(self, *arguments, **named)
+        await asyncio.to_thread(interfere)
+        return entries
+
+    monkeypatch.setattr(TimedEntries, "read", read)
+    monkeypatch.setattr(TimedEntries, "aread", partialmethod(aread, TimedEntries.aread))
+    monkeypatch.setattr(TimedEntries, "alisting", partialmethod(aread, TimedEntries.alisting))
+    yield lambda *calls: pending.extend(calls)
+    assert not pending, "the adapter has made fewer reads than the test expects"
+
+
+# -- sessions ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def caches(d, monkeypatch):
+    """Django's caches, with the default settings. Afterwards, Django is unconfigured again, as other tests expect."""
+    unconfigured = settings._wrapped
+    settings._wrapped = UserSettingsHolder(global_settings)
+    caches = {"default": django_cache(d)}
+    monkeypatch.setattr(djangos, "caches", caches)
+    yield caches
+    settings._wrapped = unconfigured
+
+
+def logged_in(engine=SessionStore):
+    session = engine()
+    session["user"] = "ann"
+    session.set_expiry(600)
+    session.save()
+    return session
+
+
+def stored(session):
+    return SessionStore(session.session_key).load()
+
+
+def another_save(session):
+    """Return a call with which another request saves this session."""
+    other = SessionStore(session.session_key)
+    other["by"] = "other"
+    return other.save
+
+
+each_save = pytest.mark.parametrize(
+    "save", [lambda session: session.save(), lambda session: async_to_sync(session.asave)()], ids=["save", "asave"]
+)
+
+
+@each_save
+@pytest.mark.parametrize("other_saves", [0, REPLACE_ATTEMPTS - 1])
+def test_a_save_undoes_no_logout(d, caches, after_reads, save, other_saves):
+    """A save fails if the session is deleted after it was read, even if the save has had to try again. The cache's own
+    `set` still creates the key afterwards."""
+    session = logged_in()
+    after_reads(*[another_save(session)] * other_saves, SessionStore(session.session_key).flush)
+    with pytest.raises(UpdateError):
+        save(session)
+    assert list(d) == []
+    caches["default"].set(session.cache_key, {"user": "bob"})
+    assert stored(session) == {"user": "bob"}
+
+
+@pytest.mark.parametrize("other_saves", [0, 1, REPLACE_ATTEMPTS + 1])
+def test_the_last_save_wins(caches, after_reads, downtime, other_saves):
+    """A save succeeds even if another one follows each of its reads, and the session keeps a wall-clock deadline."""
+    session = logged_in()
+    session["by"] = "this"
+    after_reads(*[another_save(session)] * other_saves)
+    session.save()
+    assert stored(session)["by"] == "this"
+    downtime(3600)
+    assert stored(session) == {}
+
+
+def test_a_save_is_one_read_and_one_write(d, caches, monkeypatch):
+    """Without a conflict, protecting a logout costs no round trip."""
+    session = logged_in()
+    steps = []
+    read = TimedEntries.read
+    monkeypatch.setattr(TimedEntries, "read", lambda *arguments: steps.append("read") or read(*arguments))
+    monkeypatch.setattr(copy_of(d).proposals, "intercept", lambda _: steps.append("write"))
+    session.save()
+    assert steps == ["read", "write"]
+
+
+def test_a_session_may_have_the_largest_size(caches):
+    """A session just below `max_value_bytes` is saved. One above it raises an error, and keeps its old value."""
+    session = logged_in()
+    largest = "x" * (QUICK.max_value_bytes - 200)
+    session["large"] = largest
+    session.save()
+    session["large"] += "x" * 400
+    with pytest.raises(EncodingError):
+        session.save()
+    assert stored(session)["large"] == largest
+
+
+@each_save
+def test_a_save_runs_the_code_of_other_engines(caches, save):
+    """If the engine is combined with another subclass of Django's, that class's `save` or `asave` still runs."""
+
+    class Stamping(djangos.SessionStore):
+        def save(self, must_create=False):
+            self["stamp"] = "save"
+            super().save(must_create)
+
+        async def asave(self, must_create=False):
+            self["stamp"] = "asave"
+            await super().asave(must_create)
+
+    class Combined(SessionStore, Stamping):
+        pass
+
+    session = logged_in(Combined)
+    del session["stamp"]
+    save(session)
+    assert "stamp" in stored(session)
+
+
+@pytest.mark.parametrize("delete", [lambda cache, key: cache.delete(key), lambda cache, key: cache.delete_many([key])])
+def test_a_save_runs_the_set_of_a_subclass(caches, delete):
+    """A cache's own `set` may write other keys and versions, and may delete the session before it stores it."""
+
+    class Mirroring(type(caches["default"])):
+        def set(self, key, value, timeout):
+            super().set(key, value, timeout, version=2)
+            super().set("last", key)
+            delete(self, key)
+            super().set(key, value, timeout)
+
+    cache = caches["default"] = Mirroring("anywhere", {})
+    session = logged_in()
+    session["user"] = "bob"
+    session.save()
+    assert stored(session)["user"] == cache.get(session.cache_key, version=2)["user"] == "bob"
+    assert cache.get("last") == session.cache_key
+
+
+# -- deleting ---------------------------------------------------------------------------------------------------------
+
+each_cache = pytest.mark.parametrize("cache_in", [django_cache, ReplidictCache, key_value_cache])
+
+
+@each_cache
+@pytest.mark.parametrize("is_overdue", [False, True], ids=["absent", "overdue"])
+def test_delete_loses_no_flag(d, cache_in, after_reads, downtime, is_overdue):
+    """If an entry is stored during a `delete`, either that call or the next one returns True."""
+    cache = cache_in(d)
+    if is_overdue:
+        cache.set("dirty", 1, 600)
+        downtime(3600)
+    after_reads(lambda: cache_in(d).set("dirty", 2, 600))
+    assert [cache.delete("dirty"), cache.delete("dirty")].count(True) == 1
+    assert list(d) == []
+
+
+@each_cache
+def test_delete_counts_only_a_live_entry(d, cache_in, after_reads, downtime):
+    """`delete` returns False if only the second key is left, or if the entry is overdue. It removes both kinds."""
+    cache = cache_in(d)
+    cache.set("flag", 1, 600)
+    entry_key = next(iter(d))
+    after_reads(lambda: d.delete(entry_key))
+    assert not cache.delete("flag") and list(d) == []
+    cache.set("flag", 1, 600)
+    downtime(3600)
+    assert not cache.delete("flag") and list(d) == []
+
+
+def test_destroying_a_collection_loses_no_entry(d, after_reads):
+    """If an entry is stored while an empty collection is destroyed, either that call or the next one returns True."""
+    store = ReplidictStore(d)
+    after_reads(lambda: asyncio.run(ReplidictStore(d).put("key", {}, collection="flags")))
+    results = [asyncio.run(store.destroy_collection("flags")) for _ in range(2)]
+    assert results.count(True) == 1
+
+
+# -- counting ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def renew_during_increments(d, monkeypatch):
+    """A function that makes the counter "hits" absent during some increments, and adds it again right after each."""
+    cache = django_cache(d)
+
+    def renew(times):
+        def increment(*arguments, original=ReplicatedDict.increment, **named):
+            nonlocal times
+            if not times:
+                return original(*arguments, **named)
+            times -= 1
+            cache.delete("hits")
+            try:
+                return original(*arguments, **named)
+            finally:
+                cache.add("hits", 10, 600)
+
+        monkeypatch.setattr(ReplicatedDict, "increment", increment)
+
+    return renew
+
+
+@pytest.mark.parametrize("delta", [1, 0.5])
+def test_incr_of_a_renewed_counter(d, renew_during_increments, delta):
+    """If a counter ends during `incr` and is added again, the new one is incremented. If that keeps happening, the
+    counter is not found."""
+    cache = django_cache(d)
+    cache.set("hits", 0, 600)
+    renew_during_increments(1)
+    assert cache.incr("hits", delta) == 10 + delta
+    renew_during_increments(100)
+    with pytest.raises(ValueError, match="not found"):
+        cache.incr("hits", delta)
+
+
+@pytest.mark.parametrize(("value", "error"), [("text", TypeError), (1.7e308, OverflowError)])
+def test_incr_reports_a_bad_value(d, after_reads, value, error):
+    """A value that can't be incremented is not taken for a missing key, even if it is rewritten meanwhile."""
+    cache = django_cache(d)
+    rewrite = partial(cache.set, "key", value)
+    rewrite()
+    after_reads(rewrite, rewrite)
+    with pytest.raises(error):
+        cache.incr("key", 1.7e308)
