@@ -239,6 +239,7 @@ def changed(value, **fields):
         (User, User(object()), "name"),
         (User, User("Ann", "boss"), "$.role"),
         (User, Admin("Ann"), "Admin would be read back as User"),
+        (User, type("User", (User,), {})("Ann"), "another class of that name. If the class was defined again"),
         (User, {"name": "Ann"}, "dict would be read back as User"),
         (set[User], {Admin("Ann")}, "Admin would be read back as User"),
         (Box[Any], Box(ANN), "User would be read back as dict - at `$.content`"),

@@ -90,7 +90,10 @@ def _is_same_scalar(value: Any, back: Any) -> bool:
 
 
 def _other_class(kind: type, other: type) -> Difference:
-    return Difference("class", f"{kind.__name__} would be read back as {other.__name__}")
+    what = f"{kind.__name__} would be read back as {other.__name__}"
+    if kind.__name__ == other.__name__:
+        what += ", another class of that name. If the class was defined again, as in a notebook, call sub() again"
+    return Difference("class", what)
 
 
 def _is_same_class(kind: type, other: type) -> bool:
