@@ -24,15 +24,17 @@ from tests.support.clusters import QUICK, wait_until
 from tests.support.share import WITHIN, increment_and_check, open_attachable, open_shared
 
 HOST = """
-import sys
+import os, sys
 from replidict import Options, ReplicatedDict
+from replidict.api.internals import core_of
 from replidict.transport import loopback
 
 loopback.IS_USED = True
 d = ReplicatedDict(sys.argv[1], share=True, timeout=120, options=Options(durability="process"))
 d["from the host"] = True
 print(flush=True)
-sys.stdin.read()
+if sys.stdin.readline():
+    core_of(d).runner._node_in_program._runner.node.call_and_wait(lambda: os.kill(os.getpid(), 9))
 """
 
 
@@ -82,7 +84,10 @@ def test_killing_the_program_with_the_node_loses_nothing(tmp_path):
         threads = stack.enter_context(ThreadPoolExecutor())
         counting = [threads.submit(increment_and_check, each, "n", 100) for each in programs]
         wait_until(lambda: programs[0].get("n", 0) >= 10, "both are writing", WITHIN)
-        host.kill()
+        # The node's thread kills its process, because Wine 8 may keep the sockets of one that is entering `select`.
+        host.stdin.write(b"\n")
+        host.stdin.flush()
+        assert host.wait(WITHIN) in (9, -9)
         assert sorted(number for each in counting for number in each.result()) == list(range(1, 201))
         assert programs[0]["from the host"]
 
