@@ -37,7 +37,7 @@ from replidict.fsm.outcomes import Item
 from replidict.local_copy.calls import FIELD_OVERHEAD, Prepared
 from replidict.local_copy.leases import do_nothing, milliseconds
 from replidict.local_copy.proposals import Write
-from replidict.local_copy.waiting import Steps, Waiter
+from replidict.local_copy.waiting import Steps, Waiter, wait_while
 from replidict.messages.queries import Find, Pairs, Query, pack_text
 from replidict.options import OPTION_TYPES as OPTION_TYPES
 from replidict.options import parse_duration as parse_duration
@@ -425,6 +425,16 @@ def announce(d: ReplicatedDict[str, Any], key: str, value: Any, wait: bool) -> N
         core.run(Waiter.write, prepared, core.timeout)
     elif core.copy.proposals.queued < ANNOUNCED_MAX:
         core.copy.proposals.submit(Write(prepared.operation, prepared.size, do_nothing))
+
+
+def barrier_unless_stopping(d: ReplicatedDict[str, Any], is_stopping: Callable[[], bool]) -> None:
+    """Like `barrier`, but once the program `is_stopping`, raise `ReadTimeout` as soon as there is no leader."""
+    core = d._core
+
+    def is_worth_waiting() -> bool:
+        return core.copy.has_leader or not is_stopping()
+
+    core.run(lambda waiter: wait_while(is_worth_waiting, core.copy, waiter.read_barrier(core.timeout, applied=True)))
 
 
 def delete_with(d: ReplicatedDict[str, Any], key: str, others: Iterable[str], timeout: float | None) -> bool:

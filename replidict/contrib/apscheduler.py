@@ -40,7 +40,7 @@ from typing import Any, TypeAlias
 from apscheduler.events import EVENT_SCHEDULER_PAUSED, EVENT_SCHEDULER_RESUMED, EVENT_SCHEDULER_STARTED
 from apscheduler.job import Job
 from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLookupError
-from apscheduler.schedulers.base import STATE_RUNNING
+from apscheduler.schedulers.base import STATE_RUNNING, STATE_STOPPED
 from apscheduler.triggers.base import BaseTrigger
 from apscheduler.triggers.calendarinterval import CalendarIntervalTrigger
 from apscheduler.triggers.combining import AndTrigger, OrTrigger
@@ -63,7 +63,7 @@ from replidict import (
     Transaction,
     Watch,
 )
-from replidict.api.for_adapters import Lookup, wall_times
+from replidict.api.for_adapters import Lookup, barrier_unless_stopping, wall_times
 from replidict.contrib.calls import ErrorsWithoutKeys
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import must_reconnect, open_dict
@@ -313,7 +313,7 @@ class ReplidictJobStore(BaseJobStore):
             self._follow_scheduler()  # the store has reconnected, so run for leader in the new dict
         if not self._leads():
             return []
-        self._d.barrier()  # run jobs only while a majority can be reached
+        barrier_unless_stopping(self._d, self._is_shutting_down)  # run jobs only while a majority can be reached
         for job_id, (due, next_run) in list(self._unstored_times.items()):
             self._advance(job_id, due, next_run)
             del self._unstored_times[job_id]
@@ -326,6 +326,10 @@ class ReplidictJobStore(BaseJobStore):
         self._due = {job.id: (job, job.next_run_time) for job in jobs if job.next_run_time is not None}
         self._batch = jobs
         return jobs
+
+    def _is_shutting_down(self) -> bool:
+        """Whether the scheduler's `shutdown` has been called. That waits until `get_due_jobs` has returned."""
+        return self._watch is not None and self._scheduler.state == STATE_STOPPED
 
     @override
     def get_next_run_time(self) -> dt.datetime | None:

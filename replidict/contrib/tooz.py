@@ -188,6 +188,8 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         self._joined_groups.clear()
         self._stopping = True
         try:
+            if self._started and self._lease.lost.is_set():
+                self._dict.close()  # otherwise tooz would wait for a heartbeat that is waiting for a new lease
             super().stop()
         finally:
             self._stopping = False

@@ -39,7 +39,8 @@ from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.testing import Cluster, fail_next
 from tests.contrib.foreign_suites import results_of
-from tests.support.clusters import wait_until
+from tests.support.clusters import in_an_outage, wait_until
+from tests.support.internals import copy_of
 
 pytestmark = pytest.mark.slow
 
@@ -398,6 +399,16 @@ def test_nothing_is_due_without_a_majority() -> None:
             store.get_due_jobs(NOW)
 
 
+def test_a_shutdown_does_not_wait_for_a_majority(tmp_path):
+    """The scheduler's thread is waiting for one, to find the due jobs. The test hangs if `shutdown` waits for that."""
+    with in_an_outage(tmp_path, "own", timeout=36_000) as d:
+        scheduler = BackgroundScheduler(jobstores={"default": ReplidictJobStore(d, leader=None)}, timezone="UTC")
+        scheduler.start()
+        wait_until(lambda: copy_of(d).reads.new, "the scheduler waits")
+        scheduler.shutdown()
+        assert not scheduler.running
+
+
 def run_batch(store, after_first):
     """Do what APScheduler's loop does with one-off jobs, and call `after_first` once the first job has been started.
     Returns the ids of the jobs that were started."""
@@ -450,7 +461,7 @@ def test_a_batch_ends_with_the_leadership(replidict_dict, leading):
 def test_no_batch_begins_after_the_leadership(leading, monkeypatch):
     """A scheduler that is deposed while it waits for a majority starts no job."""
     store, depose = leading
-    monkeypatch.setattr(ReplicatedDict, "barrier", lambda _: depose())
+    monkeypatch.setattr("replidict.contrib.apscheduler.barrier_unless_stopping", lambda *_: depose())
     assert store.get_due_jobs(NOW) == []
 
 

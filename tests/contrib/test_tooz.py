@@ -20,7 +20,8 @@ from replidict import NotCommitted, OutcomeUnknown, ReplicatedDict
 from replidict.testing import fail_next
 from replidict.testing.cluster import free_addresses
 from tests.contrib.foreign_suites import run_tests
-from tests.support.clusters import wait_until
+from tests.support.clusters import cluster, set_timeout, wait_until
+from tests.support.internals import copy_of
 
 pytestmark = pytest.mark.slow
 
@@ -197,6 +198,18 @@ def test_a_coordinator_stops_though_its_heartbeats_fail(tmp_path: Path) -> None:
     assert not stopping.is_alive() and not here.heart.is_alive()
     with pytest.raises(coordination.ToozConnectionError):
         here.heartbeat()
+
+
+def test_a_coordinator_stops_without_a_majority(tmp_path: Path) -> None:
+    """Its heartbeat thread is waiting for a new lease. The test hangs if `stop` waits for that."""
+    with cluster(tmp_path, 2) as (node, other):
+        here: Any = get_coordinator(f"replidict://?connect={node.status().address}&timeout=1", b"here")
+        here.start(start_heart=True)
+        set_timeout(here._d, 36_000)
+        other.close()
+        wait_until(lambda: here._lease.lost.is_set() and copy_of(here._d).leases.held, "it asks for a new lease")
+        here.stop()
+        assert not here.heart.is_alive()
 
 
 def test_names_are_any_bytes(start: Start) -> None:
