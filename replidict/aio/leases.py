@@ -27,7 +27,7 @@ class Lease(BaseLease):
         """End the lease now, and delete its keys, up to 1,000 in one change. Does nothing if it has already ended.
 
         `lost` is set at once. The call then waits until the keys are deleted, up to the dict's timeout. If the call is
-        cancelled, the lease still ends.
+        cancelled, the lease still ends. Without a leader, the call may return sooner, as `replidict.Lock.release` does.
         """
         await self._driver.run(self._revoke)
 

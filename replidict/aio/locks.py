@@ -59,7 +59,8 @@ class Lock(BaseLock):
         """Release the lock or permit that this task acquired most recently.
 
         If this task holds none, the most recent acquisition by another task is released. The call waits until the
-        release is applied, up to the dict's timeout. Cancelling the call does not cancel the release.
+        release is applied, up to the dict's timeout. Cancelling the call does not cancel the release. Without a leader,
+        the call may return sooner, as `replidict.Lock.release` does.
 
         Raises:
             RuntimeError: This object does not hold the lock.

@@ -106,7 +106,8 @@ class Lease(BaseLease):
 
         `lost` is set at once. The call then waits until the keys are deleted, up to the dict's timeout. If no majority
         can be reached in that time, the keys are deleted later: when a majority can be reached again, or when the lease
-        expires. In the node's thread, where finalizers may run, the call does not wait.
+        expires. Without a leader, the call may return sooner, as `Lock.release` does. In the node's thread, where
+        finalizers may run, the call does not wait.
 
         Example:
             >>> lease = d.lease()

@@ -521,7 +521,9 @@ class Lock(BlockingLock):
         """Release the lock. Waits until the release is applied, up to the dict's timeout.
 
         Without a majority, a warning is logged and the lock stays held until a majority is back. If this process exits
-        first, the lock expires after its `ttl`. After Ctrl-C, the call waits only as long as there is a leader.
+        first, the lock expires after its `ttl`. If that is at most 10 seconds, and this process has no job of a queue,
+        the call stops waiting once there has been no leader for two seconds, or four election timeouts if that is
+        longer. After Ctrl-C, the call waits only as long as there is a leader.
 
         Raises:
             RuntimeError: The lock is not held.

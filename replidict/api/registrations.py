@@ -375,7 +375,8 @@ class Registration(BaseRegistration[V]):
     def close(self) -> None:
         """End the registration, and delete its key. Does nothing if it has already ended.
 
-        The call waits until the key is deleted, up to the dict's timeout. Without a majority, the key is deleted later.
+        The call waits until the key is deleted, up to the dict's timeout. Without a majority, the key is deleted later,
+        and the call may return sooner, as `Lock.release` does.
 
         Example:
             >>> registration = d.register("instances/web-3", {"port": 8000})

@@ -542,7 +542,7 @@ class BaseWorker(Unpicklable):
         """Wait until the cluster has applied the withdrawal of the worker's requests, because the process may exit
         next.
 
-        `had_jobs` says whether running jobs were given back. If not, the worker doesn't wait for the end of an outage.
+        `had_jobs` says whether running jobs were given back. If not, the worker waits only if there is a leader now.
         """
         seconds = self._core.timeout
         yield from self._until(lambda: all(self._is_over(slot) or slot.abandoned for slot in self._slots), seconds)
@@ -601,7 +601,8 @@ class Worker(BaseWorker):
         Jobs that are still running then are given back without using up an attempt, and their `job.lost` is set. Their
         threads run on, but don't keep the program from exiting. A handler's own `ThreadPoolExecutor` does, because
         Python waits for its tasks. Ctrl-C ends the grace period early. Giving jobs back needs a majority, so during an
-        outage, the call can take the dict's timeout longer than `grace`, except after Ctrl-C.
+        outage, the call can take the dict's timeout longer than `grace`, except after Ctrl-C. An idle worker waits
+        only as long as an election may take.
 
         Thread-safe and idempotent. If a handler calls `stop`, the call returns at once, and the worker stops in the
         background.
