@@ -38,10 +38,13 @@ class FollowedPath:
         self.given = given
         self.routes = [*routes]
         """The routes to the last link in the given path. Each has one more link resolved."""
-        self._route = routes[0] if routes else given  # the one that was last used
+        self._last_used = routes[0] if routes else given
 
     def current(self) -> Path:
-        """Return the given path or, while a link in it is missing, a path to where it last led."""
+        """Return the given path or, while a link in it is missing, a path to where it last led.
+
+        Like the other methods, this looks at the links and updates `routes`.
+        """
         route, _ = self._follow()
         return route / self._rest
 
@@ -62,21 +65,24 @@ class FollowedPath:
         return self.given.relative_to(self.routes[0])
 
     def _follow(self) -> tuple[Path, Path]:
-        """Return the first route that leads somewhere, and the same place without links."""
+        """Return the first route that leads somewhere, and the same place without links. Learns the links on it."""
         if not self.routes:
-            self._route = _last_link(self.given)
-            self.routes = [self._route]
-        known = self.routes
-        for number, route in enumerate(known):
-            routes = _routes_from(route)
-            target = routes[-1]
-            # If a link is missing, the walk ends at that link, and so with a route that is already known.
-            was_pointed_elsewhere = target not in known
+            self._learn([_last_link(self.given)])
+        remembered = self.routes  # another thread may replace the list
+        for position, route in enumerate(remembered):
+            walk = _routes_from(route)
+            target = walk[-1]
+            # If a link is missing, the walk ends at that link, and so with a route that is remembered.
+            was_pointed_elsewhere = target not in remembered
             if was_pointed_elsewhere or (_is_real(target) and os.path.exists(route)):
-                self._route = route
-                self.routes = known[:number] + routes
+                self._learn(walk, broken=remembered[:position])
                 return route, target
-        return self._route, known[-1]
+        return self._last_used, remembered[-1]
+
+    def _learn(self, walk: list[Path], broken: Sequence[Path] = ()) -> None:
+        """Remember the routes of a walk. The `broken` ones stay before them, because their links may come back."""
+        self._last_used = walk[0]
+        self.routes = [*broken, *walk]
 
 
 def _is_real(path: Path) -> bool:
