@@ -14,6 +14,7 @@ import urllib.request
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from importlib.util import find_spec
 from pathlib import Path
 
 import paramiko
@@ -258,5 +259,22 @@ def openssh_server() -> Iterator[tuple[str, Path]]:
                 wait_until(is_listening, "sshd listens")
                 options = f"key_filename={folder}/user_key&look_for_keys=false&allow_agent=false"
                 yield f"sftp://{user}@127.0.0.1:{port}{folder}/dict?{options}", folder / "dict"
+            finally:
+                server.terminate()
+
+
+@contextmanager
+def asyncssh_server(file_size_limit: int | None = None) -> Iterator[tuple[str, Path]]:
+    """Run asyncssh's server, or skip the test. Yields the URL of an archive, and its folder. A limit on the size of
+    files acts like a full disk: a write stores what fits, and only the next one fails."""
+    if find_spec("asyncssh") is None or sys.platform == "win32":
+        pytest.skip("needs asyncssh, and a limit on the size of files")
+    with tempfile.TemporaryDirectory() as name:
+        limit = [] if file_size_limit is None else [str(file_size_limit)]
+        command = [sys.executable, "-BP", Path(__file__).with_name("asyncssh_server.py"), name, *limit]
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
+            try:
+                port = int(server.stdout.readline())
+                yield f"sftp://me:word@127.0.0.1:{port}/dict?look_for_keys=false&allow_agent=false", Path(name, "dict")
             finally:
                 server.terminate()
