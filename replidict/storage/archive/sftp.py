@@ -6,6 +6,7 @@ import hashlib
 import io
 import secrets
 import socket
+import sys
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -16,10 +17,13 @@ import paramiko
 from fsspec.implementations.sftp import SFTPFileSystem
 
 from replidict.options import parse_duration
+from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import clock
 from replidict.storage.archive.host_keys import HostKeyCheck
 from replidict.storage.archive.places import UNFINISHED
 from replidict.storage.archive.sftp_pipeline import Pipeline
+
+logger = Logger(__name__)
 
 Returned = TypeVar("Returned")
 
@@ -50,6 +54,16 @@ def _policy_for(option: object) -> paramiko.MissingHostKeyPolicy:
     if isinstance(option, paramiko.MissingHostKeyPolicy):
         return option
     raise ValueError(f"host_key_policy={option!r}: must be one of {', '.join(_POLICIES)}, or a policy of paramiko")
+
+
+def _set_tcp_options(sock: socket.socket, timeout: float) -> None:
+    """Send requests at once. On Linux, also end the connection if sending makes no progress for `timeout` seconds."""
+    # Nagle's algorithm would hold a request back until the one before it is acknowledged.
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    if sys.platform == "linux":
+        # When a dead link has filled the socket's buffer, paramiko ignores its timeout and keeps trying to send.
+        milliseconds = min(timeout * 1000, 2**31 - 1)  # the option is a C int
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(milliseconds))
 
 
 @contextmanager
@@ -91,9 +105,8 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
             check = HostKeyCheck(*self._server, self._if_unknown)
             self.client.set_missing_host_key_policy(check)
             self.client.connect(self.host, transport_factory=check.transport, **options)
-            # Nagle's algorithm would hold a request back until the one before it is acknowledged.
             with suppress(OSError, AttributeError):  # the option `sock` may give something other than a TCP socket
-                self.client.get_transport().sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                _set_tcp_options(self.client.get_transport().sock, options["timeout"])
             self.ftp = self.client.open_sftp()
             self.ftp.get_channel().settimeout(options["timeout"])
         except BaseException:
@@ -114,6 +127,11 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
         except TimeoutError:
             if pipeline.has_overlapped:
                 _one_at_a_time_until[self._server] = clock() + ONE_AT_A_TIME_FOR
+                logger.warning(
+                    "the SFTP server %s may have dropped a request, so it gets one request at a time for an hour. "
+                    "Transfers are slower meanwhile",
+                    self.host,
+                )
             raise
         finally:
             if pipeline.open_requests:
@@ -138,7 +156,7 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
 
     def ls(self, path: str, detail: bool = True) -> list[dict[str, Any]]:
         """Return the path, size and type of everything in a folder."""
-        found = self._fetch(lambda pipeline: pipeline.list_folder(path))
+        found = self._fetch(lambda pipeline: pipeline.list_folder(path or "/"))  # OpenSSH finds nothing at ""
         return [
             {"name": f"{path.rstrip('/')}/{name}", "size": size, "type": "directory" if is_folder else "file"}
             for name, (size, is_folder) in found.items()

@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 import itertools
 import stat
+import time
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -20,8 +21,16 @@ from typing import BinaryIO, NamedTuple
 import paramiko
 from paramiko import sftp
 
+from replidict.runtime.threads import clock
+
 CHUNK_BYTES = 32 * 1024
 """How much one request reads or writes. Every server must accept that much."""
+
+STORED_WITHIN = 2.0
+"""How long a server may take after a close to store the rest of a file that it has begun to store, in seconds."""
+
+PAUSE = 0.2
+"""How long to wait before looking at such a file again, in seconds."""
 
 _FIRST_ID = 2**30  # far from the ids of paramiko's requests, which count from 1
 _NO_ATTRIBUTES = 0
@@ -85,22 +94,57 @@ class Pipeline:
         return len(self._open_ids)
 
     def upload(self, source: BinaryIO, path: str) -> None:
-        """Create a file. Returns only if the server has answered every write, and the close, with success."""
+        """Create a file. Returns only if the server has confirmed every write and the close, and the file doesn't
+        seem cut short. ProFTPD and asyncssh confirm a write of which only a part has fitted on their disk."""
         flags = sftp.SFTP_FLAG_WRITE | sftp.SFTP_FLAG_CREATE | sftp.SFTP_FLAG_TRUNC
         handle = _handle_in(self._ask(_open(path, flags)))
         for answer in self._ask_all(_writes(handle, source)):
             answer.expect(sftp.CMD_STATUS)
-        self._ask(_request(sftp.CMD_CLOSE, handle)).expect(sftp.CMD_STATUS)  # some servers only store the file now
+        close_answer, stat_answer = self._ask_all([_request(sftp.CMD_CLOSE, handle), _request(sftp.CMD_STAT, path)])
+        close_answer.expect(sftp.CMD_STATUS)  # some servers only store the file now
+        size = source.tell()
+        reported_size = _size_in(stat_answer)
+        if reported_size < size:
+            # A server that stores files in the background shows an empty one meanwhile. A snapshot may take long.
+            seconds = STORED_WITHIN if reported_size else self._channel.gettimeout()
+            self._wait_until_stored(path, size, seconds)
+
+    def _wait_until_stored(self, path: str, size: int, seconds: float) -> None:
+        """Raise `OSError` if a file still seems cut short after this time."""
+        deadline = clock() + seconds
+        while self._seems_cut_short(path, size):
+            if clock() >= deadline:
+                raise OSError(
+                    "the SFTP server has stored only a part of a file. Its disk may be full, or a quota used up"
+                )
+            time.sleep(PAUSE)
+
+    def _seems_cut_short(self, path: str, size: int) -> bool:
+        """Whether a file lacks its end. Some servers report outdated sizes, so reading the last byte decides.
+
+        | Reading the last byte | The reported size          | Cut short                                       |
+        |-----------------------|----------------------------|-------------------------------------------------|
+        | gives it              | any                        | no                                              |
+        | gives the file's end  | any                        | yes                                             |
+        | is refused            | ends inside the last write | yes, because only a partial write explains that |
+        | is refused            | any other, or none         | no, because the account may only write          |
+        """
+        stat_answer, open_answer = self._ask_all([_request(sftp.CMD_STAT, path), _open(path, sftp.SFTP_FLAG_READ)])
+        if open_answer.kind == sftp.CMD_HANDLE:
+            handle = _handle_in(open_answer)
+            read_answer = self._ask(_read(handle, size - 1, size))
+            self._ask(_request(sftp.CMD_CLOSE, handle))
+            with suppress(OSError):
+                return not read_answer.data()
+        last_write_offset = (size - 1) // CHUNK_BYTES * CHUNK_BYTES
+        return last_write_offset < _size_in(stat_answer) < size
 
     def download(self, path: str, target: BinaryIO, limit: float = inf) -> None:
         """Copy a file, or its first `limit` bytes, into the empty `target`."""
         stat_answer, open_answer = self._ask_all([_request(sftp.CMD_STAT, path), _open(path, sftp.SFTP_FLAG_READ)])
         handle = _handle_in(open_answer)
         # The size may be outdated, so it only says how far to read ahead.
-        size = 0
-        with suppress(OSError):
-            size = _parse_attributes(stat_answer.expect(sftp.CMD_ATTRS)).size
-        size = int(min(size, limit))
+        size = int(min(_size_in(stat_answer), limit))
         offsets = range(0, size, CHUNK_BYTES)
         answers = self._ask_all(_read(handle, offset, size) for offset in offsets)
         for offset, answer in zip(offsets, answers, strict=True):
@@ -213,11 +257,22 @@ def _handle_in(answer: _Answer) -> bytes:
     return bytes(answer.expect(sftp.CMD_HANDLE).get_string())
 
 
+def _size_in(answer: _Answer) -> int:
+    """Return the size in the answer to a `stat`, or 0 if it has none."""
+    if answer.kind != sftp.CMD_ATTRS:
+        return 0
+    return _parse_attributes(answer.expect(sftp.CMD_ATTRS)).size
+
+
 def _parse_names(fields: paramiko.Message) -> Iterator[tuple[str, Attributes]]:
     for _ in range(fields.get_int()):
-        name = fields.get_text()
+        encoded_name = fields.get_string()
         fields.get_string()  # the line that `ls -l` would print
         attributes = _parse_attributes(fields)
+        try:
+            name = encoded_name.decode()
+        except UnicodeDecodeError:  # so the file is not one of the archive's
+            continue
         if name in (".", ".."):
             continue
         if attributes.is_folder is None:

@@ -1,6 +1,8 @@
 """SFTP works with OpenSSH and other servers, and is safe with other releases of fsspec."""
 
 import os
+import socket
+import sys
 
 import fsspec.config
 import paramiko
@@ -10,8 +12,9 @@ from fsspec.implementations.sftp import SFTPFileSystem
 
 from replidict import Options, ReplicatedDict
 from replidict.storage.archive.urls import place_at
-from tests.support.archives import StandardFiles, files_in, openssh_server, sftp_server
+from tests.support.archives import StandardFiles, asyncssh_server, files_in, openssh_server, sftp_server
 from tests.support.clusters import wait_until
+from tests.support.platforms import needs_linux
 
 pytestmark = pytest.mark.slow
 
@@ -26,14 +29,15 @@ def contents(folder):
     return {name: (folder / name).read_bytes() for name in files_in(folder)}
 
 
-def test_a_dict_is_restored_from_openssh(tmp_path):
-    """A real server gets a snapshot and the log after it, which both take many requests."""
+@pytest.mark.parametrize("server", [openssh_server, asyncssh_server])
+def test_a_dict_is_restored_from_a_real_server(tmp_path, server):
+    """The server gets a snapshot and the log after it, which both take many requests."""
     values = {number: os.urandom(100_000) for number in range(30)}
     with ReplicatedDict(tmp_path / "first") as d:
         d.update({number: values[number] for number in range(15)})
     ReplicatedDict.restore(tmp_path / "first", tmp_path / "node")  # so the archive must begin with a snapshot
 
-    with openssh_server() as (url, folder):
+    with server() as (url, folder):
         with ReplicatedDict(tmp_path / "node", archive=url, options=Options(archive_interval=0.05)) as d:
             wait_until(lambda: d.status().archive_lag == 0, "the snapshot is uploaded")
             d.update({number: values[number] for number in range(15, 30)})
@@ -43,6 +47,58 @@ def test_a_dict_is_restored_from_openssh(tmp_path):
         ReplicatedDict.restore(url, tmp_path / "restored")
     with ReplicatedDict(tmp_path / "restored") as d:
         assert d.snapshot() == values
+
+
+@pytest.mark.parametrize("kind", ["log", "snapshot"])
+def test_a_file_that_asyncssh_has_cut_short_is_not_kept(tmp_path, monkeypatch, kind):
+    """That server confirms a write of which only a part has fitted."""
+    monkeypatch.setattr("replidict.storage.archive.sftp_pipeline.STORED_WITHIN", 0)
+    content = os.urandom(50_001)
+    (tmp_path / "snapshot").write_bytes(content)
+    with asyncssh_server(file_size_limit=50_000) as (url, folder):
+        place = place_at(url)
+        place.write("fits", content[:-1])
+        with pytest.raises(OSError, match=r"only a part of a file\. Its disk may be full"):
+            place.write("too large", content if kind == "log" else tmp_path / "snapshot")
+        assert contents(folder) == {"fits": content[:-1]}
+
+
+@pytest.mark.parametrize("path", ["", "/"])
+def test_an_archive_may_be_at_the_root(tmp_path, path):
+    """OpenSSH takes an empty path for a missing folder, so the archive would look empty."""
+
+    class LikeOpenSsh(StandardFiles):
+        def list_folder(self, path):
+            return super().list_folder(path) if path else paramiko.SFTP_NO_SUCH_FILE
+
+    (tmp_path / "served").mkdir()
+    with sftp_server(tmp_path / "served", files=LikeOpenSsh) as (url, _):
+        place = place_at(url.replace("/dict?", f"{path}?"))
+        place.sub("part").write("a", b"1")
+        assert place.sizes() == {"part/a": 1}
+
+
+@pytest.mark.skipif(sys.platform == "darwin", reason="macOS refuses such names")
+def test_a_name_that_is_not_utf8_is_ignored():
+    """Somebody else has put it there, and it must not stop uploads or a restore."""
+    with openssh_server() as (url, folder):
+        place = place_at(url)
+        place.write("é", b"1")
+        (folder / os.fsdecode(b"Pr\xfcfung.txt")).touch()
+        (folder / os.fsdecode(b"Entw\xfcrfe")).mkdir()
+        assert place.sizes() == {"é": 1}
+        assert place.folders() == []
+
+
+@needs_linux("TCP_USER_TIMEOUT")
+@pytest.mark.parametrize(("timeout", "milliseconds"), [("1m", 60_000), ("30d", 2**31 - 1)])
+def test_the_timeout_also_limits_sending(tmp_path, timeout, milliseconds):
+    """On a dead link, paramiko would try to send forever, so the system must end the connection."""
+    with sftp_server(tmp_path) as (url, _):
+        place = place_at(url.replace("timeout=1m", f"timeout={timeout}"))
+        with place._system.opened() as (driver, _):
+            sock = driver.client.get_transport().sock
+            assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == milliseconds
 
 
 def test_a_server_without_posix_rename_gets_its_files(tmp_path):

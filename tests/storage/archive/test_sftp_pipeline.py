@@ -3,13 +3,14 @@
 import gc
 import os
 import weakref
+from contextlib import nullcontext
 from itertools import count
 
 import paramiko
 import pytest
 from paramiko.sftp import CMD_CLOSE, CMD_MKDIR, CMD_NAMES, CMD_OPEN, CMD_OPENDIR, CMD_READ, CMD_READDIR, CMD_WRITE
 
-from replidict.storage.archive import sftp
+from replidict.storage.archive import sftp, sftp_pipeline
 from replidict.storage.archive.sftp_pipeline import CHUNK_BYTES, Pipeline
 from replidict.storage.archive.urls import place_at
 from tests.support.archives import StandardFiles, files_in, sftp_server
@@ -173,6 +174,97 @@ def test_the_size_that_the_server_reports_may_be_wrong(tmp_path, reported_size):
         assert downloaded(place, "a") == CONTENT
 
 
+def gateway(root, *, stored_size, reported_size, refusal=None, whole_after=None):
+    """Return a server that confirms every write, but keeps only `stored_size` bytes, and reports `reported_size`.
+
+    It answers `refusal` to opening a file for reading. After `whole_after` such attempts, it stores the whole file.
+    """
+    attempts = count()
+
+    class Gateway(StandardFiles):
+        def stat(self, path):
+            attributes = super().stat(path)
+            if (root / path.lstrip("/")).is_file():
+                attributes.st_size = reported_size
+            return attributes
+
+        def open(self, path, flags, attributes):
+            if flags & os.O_WRONLY:
+                handle = super().open(path, flags, attributes)
+                handle.writefile.write(CONTENT[:stored_size])
+                handle.write = lambda offset, data: paramiko.SFTP_OK
+                return handle
+            if next(attempts) == whole_after:
+                (root / path.lstrip("/")).write_bytes(CONTENT)
+            return refusal or super().open(path, flags, attributes)
+
+    return Gateway
+
+
+WHOLE = len(CONTENT)
+CUT = WHOLE - 1
+UPLOADS = {
+    "cut short": (CUT, CUT, None, False),
+    "cut short, with an outdated size": (CUT, CHUNK_BYTES, None, False),
+    "cut short, and unreadable": (CUT, CUT, paramiko.SFTP_PERMISSION_DENIED, False),
+    "an outdated size": (WHOLE, CUT, None, True),
+    "no size": (WHOLE, None, None, True),
+    "unreadable": (WHOLE, WHOLE, paramiko.SFTP_PERMISSION_DENIED, True),
+    "unreadable, with the size of a new file": (WHOLE, 0, paramiko.SFTP_PERMISSION_DENIED, True),
+    "unreadable, with the size before the last write": (WHOLE, 5 * CHUNK_BYTES, paramiko.SFTP_FAILURE, True),
+    "not there until it is renamed": (WHOLE, None, paramiko.SFTP_NO_SUCH_FILE, True),
+}
+"""The stored and the reported size of a file, the answer to reading it, and whether the upload counts."""
+
+
+@pytest.mark.parametrize(("stored_size", "reported_size", "refusal", "counts"), UPLOADS.values(), ids=UPLOADS)
+def test_only_a_whole_file_gets_its_name(tmp_path, monkeypatch, stored_size, reported_size, refusal, counts):
+    """The server has confirmed every write in each case."""
+    monkeypatch.setattr(sftp_pipeline, "STORED_WITHIN", 0)
+    files = gateway(tmp_path, stored_size=stored_size, reported_size=reported_size, refusal=refusal)
+    outcome = nullcontext() if counts else pytest.raises(OSError, match="only a part of a file")
+    with sftp_server(tmp_path, files=files) as (url, _), outcome:
+        place_at(url).write("a", CONTENT)
+    assert files_in(tmp_path / "dict") == (["a"] if counts else [])
+
+
+@pytest.mark.parametrize(("size", "stored_within"), [(0, 0), (CUT, 60)], ids=["empty", "partial"])
+def test_a_server_may_store_a_file_after_its_close(tmp_path, monkeypatch, size, stored_within):
+    """An empty file is waited for until the timeout, because storing a snapshot may take long."""
+    monkeypatch.setattr(sftp_pipeline, "STORED_WITHIN", stored_within)
+    files = gateway(tmp_path, stored_size=size, reported_size=size, whole_after=2)
+    with sftp_server(tmp_path, files=files) as (url, _):
+        place_at(url).write("a", CONTENT)
+    assert (tmp_path / "dict" / "a").read_bytes() == CONTENT
+
+
+def test_a_file_that_stays_empty_does_not_get_its_name(tmp_path):
+    """The upload fails once the timeout is over."""
+    files = gateway(tmp_path, stored_size=0, reported_size=0)
+    with sftp_server(tmp_path, files=files) as (url, _), pytest.raises(OSError, match="only a part of a file"):
+        place_at(url.replace("timeout=1m", "timeout=2")).write("a", CONTENT)
+    assert files_in(tmp_path / "dict") == []
+
+
+def test_checking_the_size_takes_no_round_trip(tmp_path, monkeypatch):
+    """A small upload waits three times: for the open, the write, and the close together with the size."""
+    sent = []
+    round_trips = []
+    send = Pipeline._send
+
+    def recording(pipeline, request):
+        sent.append(CMD_NAMES[request.kind])
+        if not pipeline.open_requests:
+            round_trips.append(CMD_NAMES[request.kind])
+        return send(pipeline, request)
+
+    monkeypatch.setattr(Pipeline, "_send", recording)
+    with sftp_server(tmp_path) as (url, _):
+        place_at(url).write("a", b"1")
+    assert sent == ["open", "write", "close", "stat"]
+    assert round_trips == ["open", "write", "close"]
+
+
 def test_a_read_may_get_fewer_bytes_than_it_asks_for(tmp_path, stored, monkeypatch):
     """The rest is asked for again."""
     read = paramiko.SFTPHandle.read
@@ -200,8 +292,9 @@ def test_several_requests_are_open_but_no_more_than_the_limit(tmp_path, stored, 
 
 
 @pytest.mark.parametrize("dropped_kind", [CMD_READ, CMD_WRITE])
-def test_a_server_that_drops_a_request_gets_one_at_a_time(tmp_path, stored, dropped_kind):
-    """A download is repeated at once. An upload fails with the reason, because the node repeats it."""
+def test_a_server_that_drops_a_request_gets_one_at_a_time(tmp_path, stored, dropped_kind, caplog):
+    """A download is repeated at once. An upload fails with the reason, because the node repeats it. The change is
+    logged once."""
     kinds_to_drop = {dropped_kind}
 
     class Dropping(paramiko.SFTPServer):
@@ -218,6 +311,8 @@ def test_a_server_that_drops_a_request_gets_one_at_a_time(tmp_path, stored, drop
                 place.write("b", CONTENT)
         assert place.read("a") == CONTENT
         assert place._system._opened[0]._request_limit() == 1
+        place.write("b", CONTENT)
+    assert caplog.text.count("one request at a time") == 1
 
 
 @pytest.mark.parametrize("is_answered_late", [False, True], ids=["dropped", "late"])
