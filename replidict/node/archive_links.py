@@ -43,7 +43,7 @@ class ArchiveLinks(HelperThread):
         self._noted_location = archive.given
 
     def _repeat(self) -> None:
-        while self._archive.resolved() != self._archive.given:  # otherwise there is no link
+        while self._archive.has_link():
             self._note(self._archive.current())
             if self._stopping.wait(POLL_INTERVAL):
                 return

@@ -10,10 +10,14 @@ pointed elsewhere, for instance to renew a certificate.
 | was replaced by a folder or a file            | there                                                  |
 | was deleted, alone or with its folder         | where the link last pointed. Links there are followed  |
 | was deleted, and so was its target            | nowhere                                                |
+| was pointed at itself                         | where the link last pointed, as if it was deleted      |
+| is refused, as on a `nosymfollow` mount       | to the system's error, never around the link           |
+| was refused with a new target, then deleted   | nowhere                                                |
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from collections import deque
@@ -49,15 +53,25 @@ class FollowedPath:
         return route / self._rest
 
     def resolved(self) -> Path:
-        """Return `current` without links, which stays valid if one of them is deleted just afterwards."""
+        """Return `current` without links, which stays valid if one of them is deleted just afterwards. A link
+        that the system refuses to follow stays in the path."""
         _, target = self._follow()
         return target / self._rest
 
+    def has_link(self) -> bool:
+        """Whether the path has a link, even a deleted or refused one. A link that a folder has replaced is gone."""
+        self._follow()
+        return len(self.routes) > 1
+
     def is_dangling(self) -> bool:
-        """Whether a link leads nowhere. Folders that are missing beyond the last link don't count."""
+        """Whether a link leads nowhere. Folders that are missing beyond the last link don't count. Raises `OSError` if
+        the system refuses to follow the link."""
         _, target = self._follow()
-        has_link = len(self.routes) > 1  # a folder may have replaced it
-        return has_link and not os.path.exists(target)
+        try:
+            target.stat()
+        except (FileNotFoundError, NotADirectoryError):
+            return len(self.routes) > 1  # a folder may have replaced the link
+        return False
 
     @property
     def _rest(self) -> Path:
@@ -74,6 +88,10 @@ class FollowedPath:
             target = walk[-1]
             # If a link is missing, the walk ends at that link, and so with a route that is remembered.
             was_pointed_elsewhere = target not in remembered
+            if _is_refused(route, target):
+                if was_pointed_elsewhere:  # forget the old target, but let the link stand in for the refused one
+                    self._learn([route, route], broken=remembered[:position])
+                return route, route
             if was_pointed_elsewhere or (_is_real(target) and os.path.exists(route)):
                 self._learn(walk, broken=remembered[:position])
                 return route, target
@@ -83,6 +101,25 @@ class FollowedPath:
         """Remember the routes of a walk. The `broken` ones stay before them, because their links may come back."""
         self._last_used = walk[0]
         self.routes = [*broken, *walk]
+
+
+def _is_refused(route: Path, target: Path) -> bool:
+    """Whether the system refuses to follow a route, although nothing on it is missing. `target` is the end of its walk.
+
+    A loop gives the same error as a `nosymfollow` mount, but only the walk of a loop ends at a path with that error.
+    """
+    if _error_at(route) in (None, errno.ENOENT, errno.ENOTDIR):
+        return False
+    return _error_at(target) != errno.ELOOP
+
+
+def _error_at(path: Path) -> int | None:
+    """Return the `errno` with which the system fails to follow a path, or None if the path exists."""
+    try:
+        path.stat()
+    except OSError as error:
+        return error.errno
+    return None
 
 
 def _is_real(path: Path) -> bool:

@@ -84,8 +84,9 @@ class OpenFiles:
         `FilesMovedError` if they have only moved behind their link (rule 4)."""
         loss = self._loss_at(Path(self._directory))
         if self._link is not None:
-            is_at_link = self._loss_at(self._link.resolved()) is None
-            if loss and is_at_link and not self._were_lost:
+            behind_link = self._link.resolved()
+            is_at_link = self._loss_at(behind_link) is None  # also if the system refuses to follow the link
+            if loss and is_at_link and os.path.exists(behind_link) and not self._were_lost:
                 raise FilesMovedError(f"the directory behind {self._link.given} has moved. No data is lost")
             if not loss and not is_at_link:
                 loss = f"{self._link.given} was replaced"

@@ -1,5 +1,7 @@
 """A `FollowedPath` leads where its links point, or else where they last pointed."""
 
+import errno
+import os
 import shutil
 import sys
 from pathlib import Path
@@ -7,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from replidict.runtime.symlinks import FollowedPath
+from tests.support.links import refusing
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="symbolic links need a privilege")
 
@@ -78,6 +81,43 @@ def test_where_a_path_leads(root, given, changes, current, resolved, is_restarte
     assert path.current() == root / current or (is_restarted and resolved is None)
     assert path.is_dangling() == (resolved is None)
     assert resolved is None or path.resolved() == root / resolved
+
+
+@pytest.mark.parametrize("code", [errno.EACCES, errno.ELOOP, errno.EIO], ids=errno.errorcode.get)
+@pytest.mark.parametrize("was_used", [False, True])
+def test_a_refused_link_is_not_bypassed(root, was_used, code):
+    """Whoever uses the path gets the system's error. The link is followed again once the system allows that."""
+    path = FollowedPath(root / FILES / "new")
+    if was_used:
+        path.current()
+    with refusing(root / FILES, code):
+        assert path.current() == path.resolved() == root / FILES / "new"
+        with pytest.raises(OSError, match=os.strerror(code)):
+            path.is_dangling()
+    assert path.resolved() == root / "shared/1/new"
+
+
+def test_a_refused_link_behind_a_deleted_one_is_not_bypassed(root):
+    """Only the deleted link is replaced by its target."""
+    path = FollowedPath(root / FILES)
+    path.current()
+    shutil.rmtree("releases/a")
+    with refusing(root / "shared/live"):
+        assert path.current() == path.resolved() == root / "shared/live"
+
+
+@pytest.mark.parametrize("is_pointed_elsewhere", [False, True])
+def test_a_refused_link_is_deleted(root, is_pointed_elsewhere):
+    """Its old target counts only if it has pointed there to the last. A target that was refused never counts."""
+    path = FollowedPath(root / FILES)
+    path.current()
+    if is_pointed_elsewhere:
+        link(FILES, "../../shared/2")()
+    with refusing(root / FILES):
+        path.current()
+    Path(FILES).unlink()
+    assert path.resolved() == root / (FILES if is_pointed_elsewhere else "shared/1")
+    assert path.is_dangling() == is_pointed_elsewhere
 
 
 @pytest.mark.skipif(not Path("/proc/self/root").exists(), reason="needs /proc")

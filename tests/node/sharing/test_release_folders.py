@@ -1,5 +1,6 @@
 """A shared dict outlives the release folder that started it, and never begins an empty history by itself."""
 
+import errno
 import os
 import shutil
 import signal
@@ -20,9 +21,10 @@ from replidict.runtime.symlinks import FollowedPath
 from replidict.security import security_for
 from replidict.storage.archive.node_files import note_routes, noted_archive, noted_routes
 from replidict.storage.directory_lock import is_locked
-from replidict.storage.lost_files import OpenFiles
+from replidict.storage.lost_files import FilesLostError, OpenFiles
 from tests.support.clusters import QUICK, free_addresses, in_a_program, wait_until
 from tests.support.concurrency import in_child
+from tests.support.links import refusing
 from tests.support.processes import stop
 from tests.support.share import WITHIN, kill_node, node_pid, open_shared
 from tests.support.storage import delete_directory
@@ -140,6 +142,34 @@ def test_an_archive_whose_link_and_folder_are_gone_falls_behind(tmp_path, shared
         assert d.status().archive_lag and not old.exists() and not (shared / "archive").exists()
         (tmp_path / "unmounted").rename(shared / "archive")
         assert archived(d, shared / "archive") == {"n": 2}
+
+
+def test_an_archive_behind_a_refused_link_falls_behind(tmp_path, shared, old, caplog, monkeypatch):
+    """The log has the system's error. Afterwards, the node uploads again, and still notices that the link is gone."""
+    monkeypatch.setattr("replidict.node.archive_links.POLL_INTERVAL", 0.02)
+    with ExitStack() as stack:
+        with refusing(old / "archive"):
+            ReplicatedDict(tmp_path / "d").close()
+            d = stack.enter_context(ReplicatedDict(tmp_path / "d", archive=old / "archive", options=OFTEN))
+            d["n"] = 1
+            wait_until(lambda: os.strerror(errno.ELOOP) in caplog.text, "an upload has failed")
+            assert d.status().archive_lag and not os.listdir(shared / "archive")
+        assert archived(d, shared / "archive") == {"n": 1}
+        shutil.rmtree(old)
+        wait_until(lambda: noted_archive(tmp_path / "d") == str(shared.resolve() / "archive"), "the target is noted")
+
+
+def test_files_behind_a_refused_link_do_not_count_as_moved(shared, old):
+    """The node keeps working while it has its files. If they are deleted, it stays up, so that they can be saved."""
+    for name in ("replidict.db", "replidict.db-wal"):
+        (shared / "data" / name).touch()
+    link = FollowedPath(old / "data")
+    files = OpenFiles(link.resolved() / "replidict.db", link)
+    with refusing(old / "data"):
+        files.check()
+        shutil.rmtree(shared / "data")
+        with pytest.raises(FilesLostError):
+            files.check()
 
 
 def test_certificates_are_renewed_after_the_release_is_deleted(shared, old):
