@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 import sys
@@ -24,9 +25,10 @@ from replidict.node.lifecycle.node_runner import NodeRunner
 from replidict.node.relays.discover_source import Source
 from replidict.node.relays.offers import discover_answers
 from replidict.node.serving.attached_processes import NodeProcessState
-from replidict.node.sharing.node_process import ANSWER_MARK, open_shared
+from replidict.node.sharing.node_process import ANSWER_MARK, LINK_VARIABLE, open_shared
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.nonblocking import NO_SIGPIPE
+from replidict.runtime.symlinks import FollowedPath
 from replidict.runtime.threads import OWN_THREADS, CallInThread, clock
 from replidict.signals import reraise_signal
 from replidict.storage.directory import Directory
@@ -85,7 +87,7 @@ class NodeStart:
         try:
             self._channel = open_closed_in_child(_Channel)
             try:
-                self._spawn(command)
+                self._spawn(command, directory.link)
                 self._send_setup(directory.lock.descriptors, settings)
             except BaseException:
                 self._channel.close()
@@ -93,7 +95,7 @@ class NodeStart:
         finally:
             directory.lock.handed_over()
 
-    def _spawn(self, command: list[str]) -> None:
+    def _spawn(self, command: list[str], link: FollowedPath | None) -> None:
         """Start the process, with its end of the socket pair as all three of its standard streams."""
         if sys.platform == "win32":
             raise NotImplementedError
@@ -101,6 +103,8 @@ class NodeStart:
             name: text for name, text in os.environ.items() if not name.startswith("PYTHON") or name in _PASSED_ON
         }
         environment["PYINSTALLER_SUPPRESS_SPLASH_SCREEN"] = "1"
+        if link is not None:
+            environment[LINK_VARIABLE] = json.dumps([link.given, *link.routes], default=str)
         # Use a descriptor above 2, because 0 to 2 (the standard streams) are replaced in the new process. If this
         # program is a daemon that has closed its standard streams, the socket may have one of those numbers.
         child_fd = fcntl.fcntl(self._channel.theirs, fcntl.F_DUPFD_CLOEXEC, 3)

@@ -1,7 +1,8 @@
 """How a program with an open dict starts the node again, although a deploy may have changed the paths since.
 
 The settings are those of the last node process, so their paths may be in a release that has been deleted. The new
-node finds its archive by itself (see `node.archive_links`).
+node finds its archive by itself (see `node.archive_links`). If a link to the directory is missing, the node gets the
+program's path and routes, so that it notices when the link is back. Of a certificate, it gets only the current path.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 
 from replidict.errors import StorageError
 from replidict.messages.copy_messages import NodeSettings
+from replidict.runtime.symlinks import FollowedPath
 from replidict.security import TLS, TLS_FILES, TlsFiles
 from replidict.storage.archive.urls import is_url
 from replidict.storage.directory import Directory, has_node
@@ -31,13 +33,14 @@ class Restart:
             self._own_tls = TlsFiles(TLS(**own_settings.tls))
             self._own_tls.current()  # learns where the links lead
 
-    def prepare(self, path: Path, settings: NodeSettings) -> tuple[Directory, NodeSettings]:
+    def prepare(self, link: FollowedPath, settings: NodeSettings) -> tuple[Directory, NodeSettings]:
         """Lock the directory, and return it with the settings for the new node. Raises `StorageError` if that node
         would begin with an empty dict, or if the directory is locked."""
+        path = link.current()
         gets_data_from_cluster = settings.join is not None or settings.discover is not None
         if not gets_data_from_cluster:
             _refuse_if_empty(path)  # locking would create the directory
-        directory = Directory(path)
+        directory = Directory(path, link=None if path == link.given else link)  # a missing link may come back
         try:
             if not gets_data_from_cluster:
                 _refuse_if_empty(path)  # a deploy may have changed the path meanwhile

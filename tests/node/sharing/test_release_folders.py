@@ -6,7 +6,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -191,6 +191,19 @@ def test_a_link_that_is_pointed_elsewhere_stops_the_very_next_write(tmp_path, ol
         (old / "data").symlink_to(tmp_path)
         with pytest.raises(StorageError, match="data was replaced while process"):
             d["n"] = 2
+
+
+@pytest.mark.parametrize("is_same_target", [True, False])
+def test_a_node_that_was_restarted_without_its_link_notices_its_return(tmp_path, shared, old, is_same_target):
+    """If the link now leads elsewhere, the next start would not find later writes, so they are refused."""
+    with open_shared(old / "data", timeout=WITHIN) as d:
+        d["n"] = 1
+        (old / "data").unlink()
+        kill_node(shared / "data")
+        assert d.increment("n") == 2
+        (old / "data").symlink_to(shared / "data" if is_same_target else tmp_path)
+        with nullcontext() if is_same_target else pytest.raises(StorageError, match="data was replaced while process"):
+            d["n"] = 3
 
 
 def test_a_directory_is_renamed_behind_its_link(shared, old):
