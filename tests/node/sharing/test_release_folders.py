@@ -1,11 +1,12 @@
 """A shared dict outlives the release folder that started it, and never begins an empty history by itself."""
 
+import errno
 import os
 import shutil
 import signal
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -20,9 +21,10 @@ from replidict.runtime.symlinks import FollowedPath
 from replidict.security import security_for
 from replidict.storage.archive.node_files import note_routes, noted_archive, noted_routes
 from replidict.storage.directory_lock import is_locked
-from replidict.storage.lost_files import OpenFiles
+from replidict.storage.lost_files import FilesLostError, OpenFiles
 from tests.support.clusters import QUICK, free_addresses, in_a_program, wait_until
 from tests.support.concurrency import in_child
+from tests.support.links import refusing
 from tests.support.processes import stop
 from tests.support.share import WITHIN, kill_node, node_pid, open_shared
 from tests.support.storage import delete_directory
@@ -142,6 +144,34 @@ def test_an_archive_whose_link_and_folder_are_gone_falls_behind(tmp_path, shared
         assert archived(d, shared / "archive") == {"n": 2}
 
 
+def test_an_archive_behind_a_refused_link_falls_behind(tmp_path, shared, old, caplog, monkeypatch):
+    """The log has the system's error. Afterwards, the node uploads again, and still notices that the link is gone."""
+    monkeypatch.setattr("replidict.node.archive_links.POLL_INTERVAL", 0.02)
+    with ExitStack() as stack:
+        with refusing(old / "archive"):
+            ReplicatedDict(tmp_path / "d").close()
+            d = stack.enter_context(ReplicatedDict(tmp_path / "d", archive=old / "archive", options=OFTEN))
+            d["n"] = 1
+            wait_until(lambda: os.strerror(errno.ELOOP) in caplog.text, "an upload has failed")
+            assert d.status().archive_lag and not os.listdir(shared / "archive")
+        assert archived(d, shared / "archive") == {"n": 1}
+        shutil.rmtree(old)
+        wait_until(lambda: noted_archive(tmp_path / "d") == str(shared.resolve() / "archive"), "the target is noted")
+
+
+def test_files_behind_a_refused_link_do_not_count_as_moved(shared, old):
+    """The node keeps working while it has its files. If they are deleted, it stays up, so that they can be saved."""
+    for name in ("replidict.db", "replidict.db-wal"):
+        (shared / "data" / name).touch()
+    link = FollowedPath(old / "data")
+    files = OpenFiles(link.resolved() / "replidict.db", link)
+    with refusing(old / "data"):
+        files.check()
+        shutil.rmtree(shared / "data")
+        with pytest.raises(FilesLostError):
+            files.check()
+
+
 def test_certificates_are_renewed_after_the_release_is_deleted(shared, old):
     """The node follows the deleted link to the shared folder."""
     certificates = Certificates(shared / "tls")
@@ -161,6 +191,19 @@ def test_a_link_that_is_pointed_elsewhere_stops_the_very_next_write(tmp_path, ol
         (old / "data").symlink_to(tmp_path)
         with pytest.raises(StorageError, match="data was replaced while process"):
             d["n"] = 2
+
+
+@pytest.mark.parametrize("is_same_target", [True, False])
+def test_a_node_that_was_restarted_without_its_link_notices_its_return(tmp_path, shared, old, is_same_target):
+    """If the link now leads elsewhere, the next start would not find later writes, so they are refused."""
+    with open_shared(old / "data", timeout=WITHIN) as d:
+        d["n"] = 1
+        (old / "data").unlink()
+        kill_node(shared / "data")
+        assert d.increment("n") == 2
+        (old / "data").symlink_to(shared / "data" if is_same_target else tmp_path)
+        with nullcontext() if is_same_target else pytest.raises(StorageError, match="data was replaced while process"):
+            d["n"] = 3
 
 
 def test_a_directory_is_renamed_behind_its_link(shared, old):
