@@ -51,9 +51,9 @@ cluster's time are not exact. After a slow ping, a connected process can be off 
 separately, as `add` and `touch` do, that key's `ttl` is too short. The key is ignored, and the entry expires only by
 its own `ttl`."""
 
-REPLACE_ATTEMPTS = 5
-"""How often `store` tries a conditional write. Of concurrent attempts, one succeeds, so this is enough for the five
-requests that a browser may send beside a logout."""
+REPLACE_ATTEMPTS = 20
+"""How often `store` tries a conditional write. Of concurrent attempts, one succeeds, so this is enough for a burst of
+as many requests with one session."""
 
 
 def ttl_of(timeout: Any) -> float | None:
@@ -476,8 +476,8 @@ class TimedEntries:
 
     def delete(self, key: str) -> bool:
         """Remove an entry. Returns whether there was one. Of several concurrent calls, only one returns True."""
-        if self.read([key], linearizable=True).is_overdue(key):
-            self.d.transact(self._remove_overdue, key, timeout=self._timeout)  # keeps an entry that was stored since
+        is_overdue = self.read([key], linearizable=True).is_overdue(key)
+        if is_overdue and self.d.transact(self._remove_overdue, key, timeout=self._timeout):
             return False
         return delete_with(self.d, key, self.second_keys_to_delete([key]), self._timeout)
 
@@ -519,11 +519,14 @@ class TimedEntries:
         t.set_many(self._with_deadlines({key: value}, _counter_ttl(ttl)), ttl=_counter_ttl(ttl))
         return True
 
-    def _remove_overdue(self, t: Transaction[str, Any], key: str) -> None:
+    def _remove_overdue(self, t: Transaction[str, Any], key: str) -> bool:
+        """Remove an entry if it is still overdue, and return whether it was."""
         # `t.versioned` would decode the value, which may be impossible in this process.
         stored = [each for each in self.with_deadline_keys([key]) if each in t]
-        if key in stored and self.read([key]).is_overdue(key):
+        is_overdue = key in stored and self.read([key]).is_overdue(key)
+        if is_overdue:
             t.delete_many(stored)
+        return is_overdue
 
 
 def _entries_among(found: Iterable[str]) -> list[str]:

@@ -127,6 +127,38 @@ def test_the_last_save_wins(caches, after_reads, downtime, other_saves):
     assert stored(session) == {}
 
 
+def test_a_logout_removes_an_overdue_session_that_is_saved_meanwhile(d, caches, after_reads, downtime):
+    """The session may be overdue only by the clock of the machine that logs out."""
+    session = logged_in()
+    downtime(3600)
+    after_reads(lambda: django_cache(d).set(session.cache_key, {"user": "ann"}, 600))
+    SessionStore(session.session_key).flush()
+    assert list(d) == []
+
+
+def test_a_save_revives_no_overdue_session(caches, after_reads, downtime):
+    """Another request has saved the session after it was read, and then its deadline has passed."""
+    session = logged_in()
+    after_reads(lambda: (another_save(session)(), downtime(3600)))
+    with pytest.raises(UpdateError):
+        session.save()
+
+
+def test_a_save_leaves_other_caches_alone(d, caches, tmp_path):
+    """A cache's own `set` may store the session in a second cache, which has never had it."""
+
+    class Mirroring(type(caches["default"])):
+        def set(self, key, value, timeout):
+            django_cache(other).set(key, value, timeout)
+            super().set(key, value, timeout)
+
+    session = logged_in()
+    with ReplicatedDict(tmp_path / "other") as other:
+        caches["default"] = Mirroring("anywhere", {})
+        another_save(session)()
+        assert django_cache(other).get(session.cache_key) == stored(session)
+
+
 def test_a_save_is_one_read_and_one_write(d, caches, monkeypatch):
     """Without a conflict, protecting a logout costs no round trip."""
     session = logged_in()

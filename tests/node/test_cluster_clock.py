@@ -20,12 +20,13 @@ class Follower:
     def __init__(self, directory):
         self.directory = directory
         self.seconds = 1000.0
-        self.log = SimpleNamespace(last_term=2)
+        self.log = SimpleNamespace(last_index=0, last_term=2)
         self.restart()
 
     def restart(self):
         member = SimpleNamespace(identity=SimpleNamespace(cluster_id="c", node_id="n"), term=2)
-        store = SimpleNamespace(member=member, log=self.log)
+        file = SimpleNamespace(wal=None)
+        store = SimpleNamespace(member=member, log=self.log, file=file, applied=SimpleNamespace(index=0))
         self.engine = SimpleNamespace(clock=lambda: self.seconds, log=self.log, state=SimpleNamespace(term=2))
         self.last_run = LastRun(store, self.directory, "boot", self.engine.clock)
         self.clock = ClockKeeper(self.engine, new_state_machine(), self.last_run)
