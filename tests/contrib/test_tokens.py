@@ -181,6 +181,13 @@ def test_adapters_with_different_tokens_share_nothing(node):
     assert b.get("key") == 2
 
 
+def test_destroying_an_empty_collection_needs_the_right(node, tmp_path):
+    """A token that may only read gets an error, although there is nothing to delete."""
+    store = ReplidictStore(url_with(node, tmp_path, node.create_token("reader", read=[""])))
+    with pytest.raises(AccessDenied):
+        asyncio.run(store.destroy_collection("empty"))
+
+
 def test_a_token_in_the_wrong_place(tmp_path):
     """An adapter refuses a token together with a directory, where it would restrict nothing, or as a URL's user name.
     The error doesn't show the token."""
