@@ -88,8 +88,9 @@ class FollowedPath:
             target = walk[-1]
             # If a link is missing, the walk ends at that link, and so with a route that is remembered.
             was_pointed_elsewhere = target not in remembered
-            if _is_refused(route, target):
-                if was_pointed_elsewhere:  # forget the old target, but let the link stand in for the refused one
+            # With `fs.protected_symlinks`, Linux refuses a link only at the end of a path.
+            if _is_refused(route, target) and _is_refused(route / self._rest, target):
+                if was_pointed_elsewhere:  # forget the old target, but keep two routes, as every link has
                     self._learn([route, route], broken=remembered[:position])
                 return route, route
             if was_pointed_elsewhere or (_is_real(target) and os.path.exists(route)):

@@ -97,6 +97,19 @@ def test_a_refused_link_is_not_bypassed(root, was_used, code):
     assert path.resolved() == root / "shared/1/new"
 
 
+def test_a_link_that_is_refused_only_at_the_end_of_a_path(root, monkeypatch):
+    """That is how `fs.protected_symlinks` works. A path through the link is valid."""
+
+    def stat(path, *, original=os.stat, follow_symlinks=True):
+        if follow_symlinks and Path(path) == root / FILES:
+            raise PermissionError(errno.EACCES, "refused")
+        return original(path, follow_symlinks=follow_symlinks)
+
+    monkeypatch.setattr(os, "stat", stat)
+    path = FollowedPath(root / FILES / "new")
+    assert path.resolved() == root / "shared/1/new" and not path.is_dangling()
+
+
 def test_a_refused_link_behind_a_deleted_one_is_not_bypassed(root):
     """Only the deleted link is replaced by its target."""
     path = FollowedPath(root / FILES)

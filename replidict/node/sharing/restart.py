@@ -8,6 +8,7 @@ program's path and routes, so that it notices when the link is back. Of a certif
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -35,8 +36,10 @@ class Restart:
 
     def prepare(self, link: FollowedPath, settings: NodeSettings) -> tuple[Directory, NodeSettings]:
         """Lock the directory, and return it with the settings for the new node. Raises `StorageError` if that node
-        would begin with an empty dict, or if the directory is locked."""
+        would begin with an empty dict, or if the directory is locked, and `OSError` if the system refuses the path."""
         path = link.current()
+        with suppress(FileNotFoundError, NotADirectoryError):
+            path.stat()  # otherwise a refused link would look like lost files
         gets_data_from_cluster = settings.join is not None or settings.discover is not None
         if not gets_data_from_cluster:
             _refuse_if_empty(path)  # locking would create the directory

@@ -27,7 +27,7 @@ CHUNK_BYTES = 32 * 1024
 """How much one request reads or writes. Every server must accept that much."""
 
 STORED_WITHIN = 2.0
-"""How long a server may take after a close to store the rest of a file that it has begun to store, in seconds."""
+"""How long a server may pause while it stores a file after its close, in seconds."""
 
 PAUSE = 0.2
 """How long to wait before looking at such a file again, in seconds."""
@@ -105,21 +105,24 @@ class Pipeline:
         size = source.tell()
         reported_size = _size_in(stat_answer)
         if reported_size < size:
-            # A server that stores files in the background shows an empty one meanwhile. A snapshot may take long.
-            seconds = STORED_WITHIN if reported_size else self._channel.gettimeout()
-            self._wait_until_stored(path, size, seconds)
+            self._wait_until_stored(path, size, reported_size)
 
-    def _wait_until_stored(self, path: str, size: int, seconds: float) -> None:
-        """Raise `OSError` if a file still seems cut short after this time."""
-        deadline = clock() + seconds
-        while self._seems_cut_short(path, size):
+    def _wait_until_stored(self, path: str, size: int, reported_size: int) -> None:
+        """Raise `OSError` if a file seems cut short, and has stopped growing."""
+        # A server that stores files in the background may show an empty one meanwhile. A snapshot may take long.
+        deadline = clock() + (STORED_WITHIN if reported_size else self._channel.gettimeout())
+        while self._seems_cut_short(path, size, reported_size):
             if clock() >= deadline:
                 raise OSError(
                     "the SFTP server has stored only a part of a file. Its disk may be full, or a quota used up"
                 )
             time.sleep(PAUSE)
+            new_size = _size_in(self._ask(_request(sftp.CMD_STAT, path)))
+            if new_size > reported_size:
+                reported_size = new_size
+                deadline = clock() + STORED_WITHIN
 
-    def _seems_cut_short(self, path: str, size: int) -> bool:
+    def _seems_cut_short(self, path: str, size: int, reported_size: int) -> bool:
         """Whether a file lacks its end. Some servers report outdated sizes, so reading the last byte decides.
 
         | Reading the last byte | The reported size          | Cut short                                       |
@@ -129,7 +132,7 @@ class Pipeline:
         | is refused            | ends inside the last write | yes, because only a partial write explains that |
         | is refused            | any other, or none         | no, because the account may only write          |
         """
-        stat_answer, open_answer = self._ask_all([_request(sftp.CMD_STAT, path), _open(path, sftp.SFTP_FLAG_READ)])
+        open_answer = self._ask(_open(path, sftp.SFTP_FLAG_READ))
         if open_answer.kind == sftp.CMD_HANDLE:
             handle = _handle_in(open_answer)
             read_answer = self._ask(_read(handle, size - 1, size))
@@ -137,7 +140,7 @@ class Pipeline:
             with suppress(OSError):
                 return not read_answer.data()
         last_write_offset = (size - 1) // CHUNK_BYTES * CHUNK_BYTES
-        return last_write_offset < _size_in(stat_answer) < size
+        return last_write_offset < reported_size < size
 
     def download(self, path: str, target: BinaryIO, limit: float = inf) -> None:
         """Copy a file, or its first `limit` bytes, into the empty `target`."""

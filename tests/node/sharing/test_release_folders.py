@@ -1,12 +1,13 @@
 """A shared dict outlives the release folder that started it, and never begins an empty history by itself."""
 
 import errno
+import json
 import os
 import shutil
 import signal
 import subprocess
 import sys
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -17,9 +18,11 @@ import pytest
 
 import replidict
 from replidict import TLS, Archive, ReplicatedDict, StorageError
+from replidict.node.sharing import node_process
 from replidict.runtime.symlinks import FollowedPath
 from replidict.security import security_for
 from replidict.storage.archive.node_files import note_routes, noted_archive, noted_routes
+from replidict.storage.directory import Directory
 from replidict.storage.directory_lock import is_locked
 from replidict.storage.lost_files import FilesLostError, OpenFiles
 from tests.support.clusters import QUICK, free_addresses, in_a_program, wait_until
@@ -204,6 +207,25 @@ def test_a_node_that_was_restarted_without_its_link_notices_its_return(tmp_path,
         (old / "data").symlink_to(shared / "data" if is_same_target else tmp_path)
         with nullcontext() if is_same_target else pytest.raises(StorageError, match="data was replaced while process"):
             d["n"] = 3
+
+
+def test_a_node_is_restarted_once_its_link_is_allowed_again(shared, old, caplog):
+    """Meanwhile, the log has the system's error, and doesn't say that the files are lost."""
+    with open_shared(old / "data", timeout=WITHIN) as d:
+        d["n"] = 1
+        with refusing(old / "data"):
+            kill_node(shared / "data")
+            wait_until(lambda: os.strerror(errno.ELOOP) in caplog.text, "a restart has failed")
+        assert d.increment("n") == 2
+
+
+def test_a_node_process_does_not_pass_its_link_on(shared, old, monkeypatch):
+    """A child process, such as a driver's helper for credentials, may start the node of another dict."""
+    monkeypatch.setenv(node_process.LINK_VARIABLE, json.dumps([str(old / "data")]))
+    with closing(Directory(shared / "data")) as directory:
+        lock = [os.dup(each) for each in directory.lock.descriptors]
+        node_process._real_directory(shared / "data", lock).close()
+    assert node_process.LINK_VARIABLE not in os.environ
 
 
 def test_a_directory_is_renamed_behind_its_link(shared, old):

@@ -238,6 +238,33 @@ def test_a_server_may_store_a_file_after_its_close(tmp_path, monkeypatch, size, 
     assert (tmp_path / "dict" / "a").read_bytes() == CONTENT
 
 
+def test_a_file_is_waited_for_while_it_grows(tmp_path, monkeypatch):
+    """Each look at the file takes a second, so storing it takes far longer than a server may pause."""
+    looks = []
+
+    class Growing(gateway(tmp_path, stored_size=1, reported_size=1, whole_after=10)):
+        def stat(self, path):
+            attributes = super().stat(path)
+            if (tmp_path / path.lstrip("/")).is_file():
+                looks.append(path)
+                attributes.st_size = len(looks)
+            return attributes
+
+    monkeypatch.setattr(sftp_pipeline, "PAUSE", 0)
+    monkeypatch.setattr(sftp_pipeline, "clock", lambda: len(looks))
+    with sftp_server(tmp_path, files=Growing) as (url, _):
+        place_at(url).write("a", CONTENT)
+    assert (tmp_path / "dict" / "a").read_bytes() == CONTENT
+
+
+def test_a_file_may_be_opened_but_not_read(tmp_path, monkeypatch):
+    """Its outdated size then proves nothing, so the upload counts."""
+    monkeypatch.setattr(paramiko.SFTPHandle, "read", lambda *_: paramiko.SFTP_PERMISSION_DENIED)
+    with sftp_server(tmp_path, files=gateway(tmp_path, stored_size=WHOLE, reported_size=0)) as (url, _):
+        place_at(url).write("a", CONTENT)
+    assert files_in(tmp_path / "dict") == ["a"]
+
+
 def test_a_file_that_stays_empty_does_not_get_its_name(tmp_path):
     """The upload fails once the timeout is over."""
     files = gateway(tmp_path, stored_size=0, reported_size=0)
