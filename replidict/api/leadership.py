@@ -103,8 +103,8 @@ class Leadership(Unpicklable):
         """Stop this candidate: set `held.lost`, wait for `work` to return, and release the lock.
 
         If `work` is still running after the dict's timeout, the `held.on_lost` callbacks are called and the lock is
-        released anyway. After Ctrl-C, that also happens once the cluster has had no leader for a second. Thread-safe
-        and idempotent.
+        released anyway. After Ctrl-C, that also happens once the cluster has had no leader for a second. Otherwise, a
+        write in `work` that waits for a majority delays this call. Thread-safe and idempotent.
         """
         self._is_interrupted = is_interrupted()
         self._stopping.set()

@@ -328,7 +328,7 @@ class ReplidictJobStore(BaseJobStore):
         return jobs
 
     def _is_shutting_down(self) -> bool:
-        """Whether the scheduler's `shutdown` has been called. That waits until `get_due_jobs` has returned."""
+        """Whether the scheduler's `shutdown` has been called. That waits for the scheduler's thread."""
         return self._watch is not None and self._scheduler.state == STATE_STOPPED
 
     @override
@@ -338,7 +338,7 @@ class ReplidictJobStore(BaseJobStore):
         if not self._leads():
             return None
         try:
-            self._d.barrier()  # to see the jobs that other processes have just added
+            barrier_unless_stopping(self._d, self._is_shutting_down)  # to see the jobs that others have just added
             next_run = next((job.next_run_time for job in self._jobs(self._stored_jobs())), None)
         except ReplidictError:  # it would kill the scheduler's thread, so leave it to `get_due_jobs`
             return dt.datetime.now(dt.UTC) + RETRY

@@ -14,6 +14,7 @@ from typing_extensions import override
 
 from replidict.fsm import commands as cmd
 from replidict.fsm.queues import UNSEEN
+from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy.leases import HeldLeases
 from replidict.local_copy.locks import ASKED, HELD, LockRequest, LockRequests
 from replidict.messages.effects import GivenJob, Standing
@@ -163,12 +164,14 @@ class JobRequest(LockRequest):
     def lock_name(self) -> None:
         return None
 
-    @property
     @override
-    def may_have_job(self) -> bool:
-        if self.answer is ASKED:
-            return hasattr(self, "write") and self.write.sent  # there is no write until `ask` has made one
-        return self.answer is HELD or self._started
+    def may_have_job(self, machine: StateMachine) -> bool:
+        if self.answer is not ASKED:
+            return self.answer is HELD or self._started
+        queues = machine.coordination.queues
+        is_queue_empty = self.name in queues.series and not queues.count(self.name)  # a partial copy knows no queue
+        was_sent = hasattr(self, "write") and self.write.sent  # there is no write until `ask` has made one
+        return was_sent and not is_queue_empty
 
     @override
     def learn(self, standing: Standing, leases: HeldLeases) -> None:

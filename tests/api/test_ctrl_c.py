@@ -102,6 +102,14 @@ def test_a_short_election_does_not_cut_a_leaders_cleanup_short(d, monkeypatch):
     assert has_waited
 
 
+def test_a_read_only_node_has_lost_its_leader(d):
+    """It takes no further step, but the wait after Ctrl-C must still end."""
+    copy = copy_of(d)
+    d["k"] = 1
+    copy.call_and_wait(lambda: copy.become_read_only("its files were lost"))
+    assert copy.lacks_leader_for(0)
+
+
 def test_a_coroutine(tmp_path):
     """Ctrl-C ends an asyncio program that holds a lock, runs as leader and has a pending write, although it has lost
     its majority. asyncio delivers Ctrl-C by cancelling the main task."""

@@ -9,11 +9,14 @@ import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
+from queue import Empty
+from unittest.mock import Mock
 
 import pytest
 
 from replidict import NotCommitted
 from replidict.api.for_adapters import prefetcher_of
+from replidict.local_copy import waiting
 from replidict.local_copy.locks import WAITING
 from replidict.local_copy.waiting import LEADER_POLL
 from tests.support.clusters import (
@@ -133,6 +136,39 @@ def idle_prefetcher(d):
 
 
 @contextmanager
+def request_for_a_job(d, queue):
+    """The request is sent after the majority has gone. Its withdrawal doesn't wait, but a lock's release may."""
+    d.queue(queue).cancel(d.queue(queue).put(0))  # creates the queue
+    with d.lock("lock"):
+        yield
+        with pytest.raises(Empty):
+            d.queue(queue).get(timeout=0.05)
+
+
+@contextmanager
+def lock_during_a_job(d):
+    with d.queue("jobs/", ttl=LONG).get(), ExitStack() as stack:
+        stack.enter_context(d.lock("lock"))
+        yield
+        stack.close()
+        assert copy_of(d).has_leader, "the release has not waited"
+
+
+@contextmanager
+def job_finished_after_a_pause(d):
+    """The pause has cost the prefetcher its lease, and with it the request. It still removes the job."""
+    prefetcher = prefetcher_for(d, "jobs/")
+    wait_until(prefetcher.step, "the job has arrived")
+    job = prefetcher.take()
+    yield
+    prefetcher.unsubscribe("jobs/")
+    job.request.lease.was_paused = True
+    copy_of(d).locks.forget(job.request)
+    prefetcher.finish(job)
+    prefetcher.close()
+
+
+@contextmanager
 def running_job(d):
     started = threading.Event()
     with d.queue("jobs/", ttl=LONG).worker(lambda job: (started.set(), job.lost.wait()), grace=0):
@@ -214,11 +250,17 @@ WAITS = {
     "failed job": (failed_job, [(1, True)]),
     "failed job of a worker": (failed_job_of_a_worker, [(1, True)]),
     "failed job in a lock": (failed_job_in_a_lock, [(1, True)]),
+    "lock during a job": (lock_during_a_job, []),
+    "request that may get a job": (lambda d: request_for_a_job(d, "jobs/"), [(0, False)]),
+    "job finished after a pause": (job_finished_after_a_pause, []),
     "prefetched job": (lambda d: prefetched_job(d, is_finished=False), [(0, False)]),
     "unacknowledged job": (lambda d: prefetched_job(d, is_finished=True), []),
 }
 """Stopping these waits for the majority. Each has what is then left of the one job in "jobs/": its attempts, and
 whether it has an error."""
+
+BEGIN_WITH_A_LEADER = "failed job of a worker", "request that may get a job"
+"""These wait only if the node still seems to have a leader when the stop begins."""
 
 
 @pytest.mark.parametrize("knows_it", [False, True], ids=["as the majority goes", "later"])
@@ -258,6 +300,26 @@ def test_an_asyncio_program_gives_up_too(program):
     assert asyncio.run(asyncio.wait_for(main(), 120)) is None
 
 
+@pytest.mark.parametrize("program", ["own"], indirect=True)
+def test_a_request_to_an_empty_queue_is_no_job(program):
+    """So a program that polls a queue stops quickly, too. Only a full copy knows that the queue is empty."""
+    with ExitStack() as stack:
+        stack.enter_context(request_for_a_job(program.d, "empty/"))
+        program.lose_majority()
+        stopped = program.threads.submit(stack.pop_all().close)
+    wait_until(lambda: not copy_of(program.d).locks.asked, "it releases the lock")
+    program.lose_leader()
+    stopped.result(120)
+
+
+@pytest.mark.parametrize("program", ["connected"], indirect=True)
+def test_a_program_whose_node_has_gone_gives_up(program):
+    """No node tells it that there is no leader."""
+    with program.d.lease():
+        program.node.close()
+    assert program.d.status().leader is None
+
+
 def test_the_waits_do_not_add_up(program):
     """They count from the loss of the leader. After an election's time, a stop doesn't wait at all."""
     lease = program.d.lease()
@@ -284,16 +346,18 @@ def test_a_stop_waits_for_an_election(program):
 
 
 @pytest.mark.parametrize("name", WAITS)
-def test_a_stop_waits_if_that_saves_a_job_or_a_long_lock_out(program, name):
+def test_a_stop_waits_if_that_saves_a_job_or_a_long_lock_out(program, name, monkeypatch):
     """The stop goes on waiting when the outage begins, and ends when the majority is back."""
     d = program.d
     hold, jobs_left = WAITS[name]
     d.queue("jobs/").put(1)
+    monkeypatch.setattr(waiting, "wait_while", Mock(wraps=waiting.wait_while))
     with ExitStack() as stack:
         stack.enter_context(hold(d))
         program.lose_majority()
         stopped = program.threads.submit(stack.pop_all().close)
-    assert not wait([stopped], 3 * LEADER_POLL).done
+    if name in BEGIN_WITH_A_LEADER:
+        wait_until(lambda: waiting.wait_while.called, "the stop waits")
     program.lose_leader()
     assert not wait([stopped], 3 * LEADER_POLL).done
     program.regain_majority()

@@ -220,6 +220,20 @@ def test_a_power_cut_at_each_step_of_the_next_start(pair, has_failed_start):
     assert afterwards == REFUSED
 
 
+def test_a_record_that_comes_back_after_the_log_has_grown(pair):
+    """A start that didn't need the record hasn't erased it durably. The next run may have shown the new write."""
+    leader = pair.leader
+    path = pair.path(pair.follower)
+    pair.follower.close()
+    record = (path / last_run.NAME).read_bytes()
+    pair.follower = pair.open(pair.follower.status().address)
+    assert pair.follower.wait_ready(60)
+    pair.close_the_follower_before_it_applies_a_write()
+    leader.close()
+    (path / last_run.NAME).write_bytes(record)
+    assert pair.read_alone(pair.follower) == REFUSED
+
+
 EARLIER_RUN = """
 import os, sys
 from replidict import ReplicatedDict, __version__
