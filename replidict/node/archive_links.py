@@ -1,4 +1,9 @@
-"""Follows the symbolic links to an archive's folder, also on a member that doesn't upload at present."""
+"""Follows the symbolic links to an archive's folder, also on a member that doesn't upload at present.
+
+A restarted node gets the path of the last one, whose links may be gone. Programs don't follow them, because the
+archive's file system may hang. So a shared node notes them in the file `archive-links`. They count only for the same
+`archive=`, and a program that starts the node afresh removes the file.
+"""
 
 from __future__ import annotations
 
