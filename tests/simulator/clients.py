@@ -359,7 +359,9 @@ def _marker(value: bytes) -> str:
 def _plain(call: Call, result: cmd.Result) -> Any:
     """Return the result that a dict would give."""
     if isinstance(call.operation, cmd.Pop | cmd.SetDefault):
-        return None if result is None else _marker(result)  # type: ignore[arg-type]
+        if not isinstance(result, bytes | None):
+            raise Violation("results", f"{call.operation} gave {result!r}")
+        return None if result is None else _marker(result)
     if isinstance(call.operation, cmd.PopItem):
         if result is None:
             return None
