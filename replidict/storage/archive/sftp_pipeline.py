@@ -120,7 +120,7 @@ class Pipeline:
             new_size = _size_in(self._ask(_request(sftp.CMD_STAT, path)))
             if new_size > reported_size:
                 reported_size = new_size
-                deadline = clock() + STORED_WITHIN
+                deadline = max(deadline, clock() + STORED_WITHIN)
 
     def _seems_cut_short(self, path: str, size: int, reported_size: int) -> bool:
         """Whether a file lacks its end. Some servers report outdated sizes, so reading the last byte decides.

@@ -238,8 +238,10 @@ def test_a_server_may_store_a_file_after_its_close(tmp_path, monkeypatch, size, 
     assert (tmp_path / "dict" / "a").read_bytes() == CONTENT
 
 
-def test_a_file_is_waited_for_while_it_grows(tmp_path, monkeypatch):
-    """Each look at the file takes a second, so storing it takes far longer than a server may pause."""
+@pytest.mark.parametrize("size_at", [lambda look: look, lambda look: int(look > 1)], ids=["steadily", "from empty"])
+def test_a_file_is_waited_for_while_it_grows(tmp_path, monkeypatch, size_at):
+    """Each look at the file takes a second, so storing it takes far longer than a server may pause. A file that was
+    empty at first keeps the whole timeout."""
     looks = []
 
     class Growing(gateway(tmp_path, stored_size=1, reported_size=1, whole_after=10)):
@@ -247,7 +249,7 @@ def test_a_file_is_waited_for_while_it_grows(tmp_path, monkeypatch):
             attributes = super().stat(path)
             if (tmp_path / path.lstrip("/")).is_file():
                 looks.append(path)
-                attributes.st_size = len(looks)
+                attributes.st_size = size_at(len(looks))
             return attributes
 
     monkeypatch.setattr(sftp_pipeline, "PAUSE", 0)
