@@ -31,6 +31,7 @@ COMMITS = {
     "1.2.1": "8c0caa89098f4c7ed014091d8cd37dbd97d5d7e8",
     "1.3.0": "7c8aa6e7c979f776108cb61bf60685533b3a9660",
     "1.3.1": "c4a6bb821f0567ff902c1ef9c26dd7906c111017",
+    "1.3.2": "d6776a35049db7f190c6f1678f6ad2d44fb92ed1",
 }
 PEERS = [release for release, level in EARLIER_LEVELS.items() if level >= OLDEST.level]
 """The releases that form a cluster with this one."""
