@@ -17,8 +17,9 @@ import pytest
 from replidict import NotCommitted
 from replidict.api.for_adapters import prefetcher_of
 from replidict.local_copy import waiting
+from replidict.local_copy.calls import NOTHING
 from replidict.local_copy.locks import WAITING
-from replidict.local_copy.waiting import LEADER_POLL
+from replidict.local_copy.waiting import LEADER_POLL, SHORT_TTL
 from tests.support.clusters import (
     QUICK,
     free_addresses,
@@ -120,16 +121,16 @@ def idle_worker(d):
         yield
 
 
-def prefetcher_for(d, queue):
-    prefetcher = prefetcher_of(d, LONG, lambda taken: 1 - taken, lambda: None, lambda value: 0)
+def prefetcher_for(d, queue, ttl=LONG):
+    prefetcher = prefetcher_of(d, ttl, lambda taken: 1 - taken, lambda: None, lambda value: 0)
     prefetcher.subscribe(queue)
     prefetcher.step()
     return prefetcher
 
 
 @contextmanager
-def idle_prefetcher(d):
-    prefetcher = prefetcher_for(d, "prefetched/")
+def idle_prefetcher(d, ttl=SHORT_TTL):
+    prefetcher = prefetcher_for(d, "prefetched/", ttl)
     wait_until_idle(d, "prefetched/")
     yield
     prefetcher.close()
@@ -245,6 +246,7 @@ WAITS = {
     "long lease": (lambda d: d.lease(LONG), [(0, False)]),
     "long registration": (lambda d: d.register("me", 1, ttl=LONG), [(0, False)]),
     "long leadership": (lambda d: leadership(d, ttl=LONG), [(0, False)]),
+    "long idle prefetcher": (lambda d: idle_prefetcher(d, LONG), [(0, False)]),
     "running job": (running_job, [(0, False)]),
     "finished job": (finished_job, []),
     "failed job": (failed_job, [(1, True)]),
@@ -343,6 +345,36 @@ def test_a_stop_waits_for_an_election(program):
     program.regain_majority()
     released.result(120)
     assert not d.locks()
+
+
+@contextmanager
+def key_with_a_lease(d):
+    with d.lease() as lease:
+        d.set("me", 1, lease=lease)
+        yield
+
+
+@pytest.mark.parametrize(
+    "hold", [key_with_a_lease, GIVES_UP["registration"], GIVES_UP["lock"]], ids=["lease", "registration", "lock"]
+)
+def test_a_linearizable_read_waits_for_a_stop_that_has_given_up(program, hold):
+    """The ending is held back in its queue until the read has either queued up behind it, or overtaken it."""
+    d = program.d
+    proposals = copy_of(d).proposals
+    with hold(d):
+        program.lose_majority()
+        program.lose_leader()
+        proposals._take_queued = lambda: ([], 0)
+    program.regain_majority()
+    found = program.threads.submit(lambda: (d.get("me", linearizable=True), d.lock("lock").locked()))
+
+    def has_queued_up():
+        return any(write.operation is NOTHING.operation for write in list(proposals._queue))
+
+    wait_until(lambda: found.done() or has_queued_up(), "the read is under way")
+    del proposals._take_queued
+    proposals.flush()
+    assert found.result(120) == (None, False)
 
 
 @pytest.mark.parametrize("name", WAITS)
