@@ -2,9 +2,13 @@
 between an adapter's read and what follows it."""
 
 import asyncio
+import json
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import Context
 from dataclasses import replace
 from functools import partial, partialmethod
+from types import NoneType, SimpleNamespace
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -12,22 +16,24 @@ from django.conf import UserSettingsHolder, global_settings, settings
 from django.contrib.sessions.backends import cache as djangos
 from django.contrib.sessions.backends.base import UpdateError
 
-from replidict import EncodingError, ReplicatedDict
+from replidict import DictFull, EncodingError, ReplicatedDict
+from replidict.api.for_adapters import fits
 from replidict.contrib.cachelib import ReplidictCache
-from replidict.contrib.django import SessionStore
-from replidict.contrib.entries import REPLACE_ATTEMPTS, TimedEntries
+from replidict.contrib.django import PLAIN, SessionStore
+from replidict.contrib.entries import EntryGone, TimedEntries, prefixes_of
 from replidict.contrib.key_value import ReplidictStore
 from tests.support.adapters import django_cache, key_value_cache
 from tests.support.adapters import downtime as downtime
-from tests.support.clusters import QUICK, alone
+from tests.support.clusters import QUICK, alone, cluster, standing_still, wait_until
 from tests.support.internals import copy_of
+from tests.support.wire import SECRET
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=[6, 5], ids="level {}".format)
+@pytest.fixture(params=[7, 6, 5], ids="level {}".format)
 def d(tmp_path, request):
-    """A dict at a level at which deadlines are part of the ttl, and at one at which they are second keys."""
+    """A dict at the levels at which deadlines are part of the ttl, and at one at which they are second keys."""
     with alone(tmp_path / "d", "own", options=replace(QUICK, max_feature_level=request.param), timeout=60) as d:
         yield d
 
@@ -101,30 +107,135 @@ each_save = pytest.mark.parametrize(
 )
 
 
-@each_save
-@pytest.mark.parametrize("other_saves", [0, REPLACE_ATTEMPTS - 1])
-def test_a_save_undoes_no_logout(d, caches, after_reads, save, other_saves):
-    """A save fails if the session is deleted after it was read, even if the save has had to try again. The cache's own
-    `set` still creates the key afterwards."""
+def check_that_a_logout_holds(d, save, after_reads):
+    """A save succeeds while its session exists. After a logout in the middle of it, it fails, and leaves no key."""
     session = logged_in()
-    after_reads(*[another_save(session)] * other_saves, SessionStore(session.session_key).flush)
+    session["cart"] = 1
+    save(session)
+    assert stored(session)["cart"] == 1
+    after_reads(lambda: (another_save(session)(), SessionStore(session.session_key).flush()))
     with pytest.raises(UpdateError):
         save(session)
-    assert list(d) == []
+    assert stored(session) == {}
+    d.barrier()
+    wait_until(lambda: not len(d), "the marker has expired")
+
+
+@each_save
+def test_a_save_undoes_no_logout(d, caches, after_reads, save):
+    """A save fails if the session is deleted after it was read."""
+    check_that_a_logout_holds(d, save, after_reads)
+
+
+@each_save
+def test_a_save_with_a_token_undoes_no_logout(d, caches, after_reads, save, tmp_path):
+    """The token needs no right beyond the cache's own prefixes."""
+    level = d.status().feature_level
+    options = replace(QUICK, max_feature_level=level)
+    with cluster(tmp_path / "cluster", 1, secret=SECRET, options=options, timeout=60) as (node,):
+        token = node.create_token("web", write=prefixes_of(PLAIN) if level == 5 else PLAIN)
+        with ReplicatedDict.connect(node.status().address, token=token, copy=False, timeout=60) as connected:
+            caches["default"] = django_cache(connected)
+            check_that_a_logout_holds(node, save, after_reads)
+
+
+@each_save
+def test_a_save_with_a_custom_codec_undoes_no_logout(caches, after_reads, save, tmp_path):
+    """The codec need not accept anything but sessions and their deadlines."""
+
+    def encode(value):
+        if value is None:
+            raise TypeError("None is not supported")
+        return json.dumps(value).encode()
+
+    codec = SimpleNamespace(encode=encode, decode=json.loads)
+    options = replace(QUICK, max_feature_level=caches["default"]._dict.status().feature_level)
+    with ReplicatedDict(tmp_path / "json", codec=codec, options=options, timeout=60) as d:
+        caches["default"] = django_cache(d)
+        check_that_a_logout_holds(d, save, after_reads)
+
+
+def test_a_watch_with_a_custom_codec_can_read_the_marker(caches, after_reads, tmp_path):
+    """A value that it can't decode would block the watch for good."""
+    codec = SimpleNamespace(encode=lambda value: json.dumps(value).encode(), decode=json.loads)
+    with ReplicatedDict(tmp_path / "json", codec=codec, timeout=60) as d:
+        caches["default"] = django_cache(d)
+        session = logged_in()
+        after_reads(SessionStore(session.session_key).flush)
+        with d.watch() as watch:
+            with pytest.raises(UpdateError):
+                session.save()
+            assert [watch.next(60).events[0].kind for _ in range(2)] == ["delete", "set"]
+
+
+def test_the_caches_own_set_creates_a_session(caches):
+    """Only a save needs the session to exist."""
+    session = logged_in()
+    SessionStore(session.session_key).flush()
+    with pytest.raises(UpdateError):
+        session.save()
     caches["default"].set(session.cache_key, {"user": "bob"})
     assert stored(session) == {"user": "bob"}
 
 
-@pytest.mark.parametrize("other_saves", [0, 1, REPLACE_ATTEMPTS + 1])
-def test_the_last_save_wins(caches, after_reads, downtime, other_saves):
-    """A save succeeds even if another one follows each of its reads, and the session keeps a wall-clock deadline."""
+def test_the_last_save_wins(caches, after_reads, downtime):
+    """A save succeeds even if another one follows its read, and the session keeps a wall-clock deadline."""
     session = logged_in()
     session["by"] = "this"
-    after_reads(*[another_save(session)] * other_saves)
+    after_reads(another_save(session))
     session.save()
     assert stored(session)["by"] == "this"
     downtime(3600)
     assert stored(session) == {}
+
+
+@pytest.mark.parametrize("length", [200, QUICK.max_key_bytes], ids=["short keys", "longest keys"])
+def test_concurrent_writes_take_effect_in_their_order(d, length):
+    """In one batch, each replacement depends only on whether its own key exists at that point. One that fails affects
+    neither a similar key, nor the same key once that is stored again."""
+    entries = TimedEntries(d)
+    length -= next(spare for spare in range(10) if fits(d, "k" * (length - spare)))
+    key, similar_key = ("k" * (length - 1) + last for last in "12")
+    entries.store({key: "old", similar_key: "old"}, 600)
+    replace_entry = partial(entries.store, ttl=600, must_exist=True)
+    calls = [
+        partial(entries.delete_many, [key]),
+        *[partial(replace_entry, {key: "too late"})] * 25,
+        partial(replace_entry, {similar_key: "first"}),
+        partial(replace_entry, {similar_key: "last"}),
+        partial(entries.store, {key: "stored again"}, 600),
+        partial(replace_entry, {key: "replaced"}),
+    ]
+    futures = []
+    with ThreadPoolExecutor(len(calls)) as threads, standing_still(d):
+        for call in calls:
+            futures.append(threads.submit(call))
+            wait_until(lambda: copy_of(d).proposals.queued == len(futures), "the write is queued")
+    assert [type(each.exception()) for each in futures] == [NoneType, *[EntryGone] * 25, *[NoneType] * 4]
+    assert (d[key], d[similar_key]) == ("replaced", "last")
+
+
+def test_a_refused_marker_undoes_no_logout(caches, after_reads, tmp_path):
+    """The full dict refuses the marker, which fits into the quota. But it admits the session, which doesn't fit, and so
+    evicts a page. The save then deletes the session again."""
+    with ReplicatedDict(tmp_path / "full", options=replace(QUICK, max_dict_bytes=2**21), timeout=60) as d:
+        cache = caches["default"] = django_cache(d)
+        cache.set("page", "x" * 19_000)
+        d.set_quota(PLAIN, 25_000, evict=True)
+        session = logged_in()
+        session["cart"] = "x" * 10_000
+
+        def log_out_and_fill_the_dict():
+            SessionStore(session.session_key).flush()
+            for size in (100_000, 1000, 1):
+                with suppress(DictFull):
+                    while True:
+                        d[f"other/{len(d)}"] = "x" * size
+
+        after_reads(log_out_and_fill_the_dict)
+        with pytest.raises(UpdateError):
+            session.save()
+        assert (stored(session), cache.get("page")) == ({}, None)
 
 
 def test_a_logout_removes_an_overdue_session_that_is_saved_meanwhile(d, caches, after_reads, downtime):
@@ -136,10 +247,10 @@ def test_a_logout_removes_an_overdue_session_that_is_saved_meanwhile(d, caches, 
     assert list(d) == []
 
 
-def test_a_save_revives_no_overdue_session(caches, after_reads, downtime):
-    """Another request has saved the session after it was read, and then its deadline has passed."""
+def test_a_save_revives_no_overdue_session(caches, downtime):
+    """The dict still has the session, but its deadline has passed."""
     session = logged_in()
-    after_reads(lambda: (another_save(session)(), downtime(3600)))
+    downtime(3600)
     with pytest.raises(UpdateError):
         session.save()
 
@@ -159,15 +270,30 @@ def test_a_save_leaves_other_caches_alone(d, caches, tmp_path):
         assert django_cache(other).get(session.cache_key) == stored(session)
 
 
-def test_a_save_is_one_read_and_one_write(d, caches, monkeypatch):
-    """Without a conflict, protecting a logout costs no round trip."""
+def test_a_save_may_move_a_session_from_another_cache(d, caches):
+    """A cache's own `get` may fall back on the cache that it replaces. Its `set` then creates the session."""
+
+    class Migrating(type(caches["default"])):
+        def get(self, key):
+            return super().get(key, {"user": "ann"})
+
+    caches["default"] = Migrating("anywhere", {})
+    session = SessionStore("from-the-old-cache")
+    session["cart"] = 1
+    session.save()
+    assert django_cache(d).get(session.cache_key) == {"user": "ann", "cart": 1}
+
+
+def test_a_save_is_one_read_and_one_write(d, caches, after_reads, monkeypatch):
+    """That holds even if the session is saved in between. A retry could overwrite a save that has begun later."""
     session = logged_in()
+    after_reads(lambda: django_cache(d).set(session.cache_key, {}, 600))
     steps = []
     read = TimedEntries.read
     monkeypatch.setattr(TimedEntries, "read", lambda *arguments: steps.append("read") or read(*arguments))
     monkeypatch.setattr(copy_of(d).proposals, "intercept", lambda _: steps.append("write"))
     session.save()
-    assert steps == ["read", "write"]
+    assert steps == ["read", "write", "write"]  # the first write is the other request's
 
 
 def test_a_session_may_have_the_largest_size(caches):
@@ -206,12 +332,15 @@ def test_a_save_runs_the_code_of_other_engines(caches, save):
 
 @pytest.mark.parametrize("delete", [lambda cache, key: cache.delete(key), lambda cache, key: cache.delete_many([key])])
 def test_a_save_runs_the_set_of_a_subclass(caches, delete):
-    """A cache's own `set` may write other keys and versions, and may delete the session before it stores it."""
+    """A cache's own `set` may write other keys and versions, write the session twice, and delete it first."""
 
     class Mirroring(type(caches["default"])):
         def set(self, key, value, timeout):
             super().set(key, value, timeout, version=2)
             super().set("last", key)
+            super().set(key, {"draft": True}, timeout)
+            super().set(key, {"draft": False}, timeout)
+            assert super().get(key) == {"draft": False}
             delete(self, key)
             super().set(key, value, timeout)
 

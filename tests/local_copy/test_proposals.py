@@ -1134,6 +1134,24 @@ def test_values_that_the_node_has_left_out_are_refused(p: Process, with_delete: 
     assert outcomes(*writes) == ([DiskFull, False] if with_delete else [DiskFull])
 
 
+@pytest.mark.parametrize("trimmed_by", ["process", "node"])
+def test_a_full_disk_refuses_a_value_that_is_stored_before_a_write(p: Process, trimmed_by: str) -> None:
+    """If both a write and its `before` operation store a value, both are left out of the batch. The other writes get
+    their own results.
+    """
+    p.submit(put("present", 1))
+    p.settle()
+    deletes = [cmd.Delete(encode_key(key)) for key in ("present", "absent")]
+    writes = [p.count(before=increment("counter")), *map(p.submit, deletes)]
+    if trimmed_by == "node":
+        (command,) = p.step()
+        sent = batch_in(command)
+        p.commit(batch(sent.sequence, *deletes, session=sent.session))
+    p.leader.room = 0
+    p.settle()
+    assert (outcomes(*writes), p.content) == ([DiskFull, True, False], {})
+
+
 @pytest.mark.parametrize(("alone", "words"), [(True, "the disk of this node"), (False, "the disks of most members")])
 def test_the_error_says_which_disk_is_full(p: Process, alone: bool, words: str) -> None:
     """`DiskFull` blames this node's disk only if the node has no peers."""

@@ -27,6 +27,7 @@ from replidict import (
     Transaction,
     TransactionConflict,
 )
+from replidict.api.for_adapters import set_if_present
 from replidict.fsm import commands as cmd
 from replidict.local_copy.proposals import Write
 from replidict.testing import Cluster, fail_next, steal_lock
@@ -322,6 +323,14 @@ def test_the_next_write_fails(c: Cluster) -> None:
     for error, applied in ((NotCommitted, True), (ValueError, False), (LookupError(), False)):
         with pytest.raises(ValueError, match=r"applied=|error="):
             fail_next(c[0], error, applied=applied)  # type: ignore[arg-type]
+
+
+def test_a_failed_write_is_applied_with_the_operation_before_it(c: Cluster) -> None:
+    """The write may depend on that operation, as the save of a Django session does."""
+    fail_next(c[0], OutcomeUnknown, applied=True)
+    with pytest.raises(OutcomeUnknown):
+        set_if_present(c[0], "absent", {"absent": 1}, None, None, is_dated=False)
+    assert "absent" not in c[0]
 
 
 def test_taking_a_job_is_no_write(c: Cluster) -> None:
