@@ -107,6 +107,9 @@ each_save = pytest.mark.parametrize(
 )
 
 
+at_level_7 = pytest.mark.parametrize("d", [7], ids=["level 7"], indirect=True)
+
+
 def check_that_a_logout_holds(d, save, after_reads):
     """A save succeeds while its session exists. After a logout in the middle of it, it fails, and leaves no key."""
     session = logged_in()
@@ -155,6 +158,7 @@ def test_a_save_with_a_custom_codec_undoes_no_logout(caches, after_reads, save, 
         check_that_a_logout_holds(d, save, after_reads)
 
 
+@at_level_7
 def test_a_watch_with_a_custom_codec_can_read_the_marker(caches, after_reads, tmp_path):
     """A value that it can't decode would block the watch for good."""
     codec = SimpleNamespace(encode=lambda value: json.dumps(value).encode(), decode=json.loads)
@@ -215,6 +219,24 @@ def test_concurrent_writes_take_effect_in_their_order(d, length):
     assert (d[key], d[similar_key]) == ("replaced", "last")
 
 
+@at_level_7
+def test_a_marker_evicts_at_most_one_session(d, caches, after_reads):
+    """It is no larger than a session."""
+    sessions = [SessionStore() for _ in range(3)]
+    for session in sessions:
+        session.create()
+
+    def log_out_and_fill_the_quota():
+        SessionStore(sessions[0].session_key).flush()
+        d.set_quota(PLAIN, sum(group.used_bytes for group in d.usage(PLAIN)), evict=True)
+
+    after_reads(log_out_and_fill_the_quota)
+    with pytest.raises(UpdateError):
+        sessions[0].save()
+    assert sessions[2].exists(sessions[2].session_key)
+
+
+@at_level_7
 def test_a_refused_marker_undoes_no_logout(caches, after_reads, tmp_path):
     """The full dict refuses the marker, which fits into the quota. But it admits the session, which doesn't fit, and so
     evicts a page. The save then deletes the session again."""

@@ -329,8 +329,8 @@ def test_a_failed_write_is_applied_with_the_operation_before_it(c: Cluster) -> N
     """The write may depend on that operation, as the save of a Django session does."""
     fail_next(c[0], OutcomeUnknown, applied=True)
     with pytest.raises(OutcomeUnknown):
-        set_if_present(c[0], "absent", {"absent": 1}, None, None, is_dated=False)
-    assert "absent" not in c[0]
+        set_if_present(c[0], "session/absent", {"session/absent": 1}, None, None, is_dated=False)
+    assert "session/absent" not in c[0]
 
 
 def test_taking_a_job_is_no_write(c: Cluster) -> None:
