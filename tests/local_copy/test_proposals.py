@@ -333,6 +333,13 @@ def test_an_operation_before_a_write_is_applied_right_before_it(p: Process) -> N
     assert (outcomes(write), p.content) == ([1], {"counter": 2})
 
 
+def test_an_operation_before_a_write_delays_no_other_batch(p: Process) -> None:
+    """The two count as one write in flight, so one queued write is enough for the next batch."""
+    for _ in range(2):
+        p.count(before=increment("counter"))
+        assert len(p.step()) == 1
+
+
 def test_a_batch_that_depends_on_the_clock_says_so(p: Process) -> None:
     """A batch that contains a write with a TTL is sent as a `TimedBatch`. The leader then updates the cluster's clock
     first, so that the TTL doesn't count from an earlier time.
