@@ -336,7 +336,8 @@ class Member:
     """The index of the last log entry known to be on the member's disk, or None if no leader answered."""
 
     last_contact: float | None
-    """Seconds since the leader last heard from the member, or None if no leader answered."""
+    """Seconds since the leader last heard from the member, or None if no leader answered. If a new leader has not
+    heard from the member yet, this counts from the election. So check `disconnected` to tell whether a member is up."""
 
     release: str | None = None
     """The replidict release that the member ran when it last connected to this node, or None if that is unknown."""

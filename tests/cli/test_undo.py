@@ -337,6 +337,14 @@ def test_a_revert_that_ends_halfway_says_that_it_can_be_repeated(overwritten, mo
         assert d == {"gone": 1, "changed": 1}
 
 
+def test_the_history_needs_a_temporary_folder(tmp_path, monkeypatch):
+    """Without one, the error says so, and doesn't blame standard output."""
+    monkeypatch.setattr("tempfile.tempdir", None)
+    monkeypatch.setattr("tempfile._candidate_tempdir_list", lambda: [str(tmp_path / "missing")])
+    done = run("history", tmp_path, "key")
+    assert done.exit_code == 1 and done.stderr.startswith("Error: No usable temporary directory")
+
+
 def test_the_history_shortens_a_change_to_many_keys(tmp_path):
     """The table shows the first 20 keys of a change, and counts the others."""
     with ReplicatedDict(tmp_path, options=QUICK) as d:
