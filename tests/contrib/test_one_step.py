@@ -144,11 +144,11 @@ def test_a_save_with_a_token_undoes_no_logout(d, caches, after_reads, save, tmp_
 
 @each_save
 def test_a_save_with_a_custom_codec_undoes_no_logout(caches, after_reads, save, tmp_path):
-    """The codec need not accept anything but sessions and their deadlines."""
+    """The codec need not accept the marker's value."""
 
     def encode(value):
-        if value is None:
-            raise TypeError("None is not supported")
+        if not value:
+            raise TypeError("empty values are not supported")
         return json.dumps(value).encode()
 
     codec = SimpleNamespace(encode=encode, decode=json.loads)
@@ -160,8 +160,8 @@ def test_a_save_with_a_custom_codec_undoes_no_logout(caches, after_reads, save, 
 
 @at_level_7
 def test_a_watch_with_a_custom_codec_can_read_the_marker(caches, after_reads, tmp_path):
-    """A value that it can't decode would block the watch for good."""
-    codec = SimpleNamespace(encode=lambda value: json.dumps(value).encode(), decode=json.loads)
+    """The codec may decode only sessions. A value that it can't decode would block the watch for good."""
+    codec = SimpleNamespace(encode=lambda value: json.dumps(value).encode(), decode=lambda data: {**json.loads(data)})
     with ReplicatedDict(tmp_path / "json", codec=codec, timeout=60) as d:
         caches["default"] = django_cache(d)
         session = logged_in()
