@@ -3,6 +3,7 @@ between an adapter's read and what follows it."""
 
 import asyncio
 import json
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context
@@ -10,11 +11,13 @@ from dataclasses import replace
 from functools import partial, partialmethod
 from types import NoneType, SimpleNamespace
 
+import msgspec
 import pytest
 from asgiref.sync import async_to_sync
 from django.conf import UserSettingsHolder, global_settings, settings
 from django.contrib.sessions.backends import cache as djangos
 from django.contrib.sessions.backends.base import UpdateError
+from django.core.cache.backends.redis import RedisSerializer
 
 from replidict import DictFull, EncodingError, ReplicatedDict
 from replidict.api.for_adapters import fits
@@ -159,17 +162,21 @@ def test_a_save_with_a_custom_codec_undoes_no_logout(caches, after_reads, save, 
 
 
 @at_level_7
-def test_a_watch_with_a_custom_codec_can_read_the_marker(caches, after_reads, tmp_path):
-    """The codec may decode only sessions. A value that it can't decode would block the watch for good."""
-    codec = SimpleNamespace(encode=lambda value: json.dumps(value).encode(), decode=lambda data: {**json.loads(data)})
-    with ReplicatedDict(tmp_path / "json", codec=codec, timeout=60) as d:
-        caches["default"] = django_cache(d)
+@pytest.mark.parametrize("is_pickled", [False, True], ids=["plain", "pickled"])
+def test_a_watch_reads_the_marker_as_an_empty_session(caches, after_reads, tmp_path, is_pickled):
+    """The codec may take only sessions. A value that it can't decode would block the watch for good."""
+    only_dicts = SimpleNamespace(encode=msgspec.json.encode, decode=msgspec.json.Decoder(dict).decode)
+    only_bytes = SimpleNamespace(encode=zlib.compress, decode=zlib.decompress)
+    with ReplicatedDict(tmp_path / "custom", codec=only_bytes if is_pickled else only_dicts, timeout=60) as d:
+        caches["default"] = django_cache(d, pickle=is_pickled)
         session = logged_in()
         after_reads(SessionStore(session.session_key).flush)
         with d.watch() as watch:
             with pytest.raises(UpdateError):
                 session.save()
-            assert [watch.next(60).events[0].kind for _ in range(2)] == ["delete", "set"]
+            logout, marker = (watch.next(60).events[0] for _ in range(2))
+    assert logout.kind == "delete"
+    assert (RedisSerializer().loads(marker.value) if is_pickled else marker.value) == {}
 
 
 def test_the_caches_own_set_creates_a_session(caches):
