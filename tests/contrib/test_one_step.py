@@ -276,10 +276,10 @@ def test_a_logout_removes_an_overdue_session_that_is_saved_meanwhile(d, caches, 
     assert list(d) == []
 
 
-def test_a_save_revives_no_overdue_session(caches, downtime):
-    """The dict still has the session, but its deadline has passed."""
+def test_a_save_revives_no_overdue_session(caches, after_reads, downtime):
+    """Another request has saved the session after it was read, and then its deadline has passed."""
     session = logged_in()
-    downtime(3600)
+    after_reads(lambda: (another_save(session)(), downtime(3600)))
     with pytest.raises(UpdateError):
         session.save()
 
