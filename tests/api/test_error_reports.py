@@ -32,6 +32,11 @@ def conflict(d, read, first_read=lambda t: t.scan("users/")):
         read(t)
 
 
+def watch_typed(d):
+    with d.sub("users/", type=User).watch(snapshot=True) as watch:
+        next(watch)
+
+
 async def in_async_transaction(d):
     async with d.aio.transaction() as t:
         t["absent"]
@@ -48,7 +53,7 @@ FAILURES = {
     "typed increment": lambda d: d.sub("te", type=int).increment("xt"),
     "typed write": lambda d: d.sub("users/", type=User).set("a", 1),
     "typed snapshot": lambda d: d.sub("users/", type=User).snapshot(),
-    "typed watch": lambda d: next(d.sub("users/", type=User).watch(snapshot=True)),
+    "typed watch": watch_typed,
     "edit": lambda d: d.edit("absent").__enter__(),
     "transaction": lambda d: in_transaction(d, lambda t: t["absent"]),
     "transact": lambda d: d.transact(lambda t: t.sub("sessions/")["absent"]),
