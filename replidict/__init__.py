@@ -17,7 +17,6 @@ PYTEST_DONT_REWRITE: without this marker, pytest warns if the module was importe
 
 import typing as _typing
 
-from replidict.api import pickles as _pickles
 from replidict.api.archive import Archive, Past, Version
 from replidict.api.consistent_view import ConsistentView
 from replidict.api.leadership import Leadership
@@ -126,8 +125,6 @@ __all__ = [
     "Worker",
     "__version__",
 ]
-
-_pickles.claim_public_classes(__name__)
 
 if _typing.TYPE_CHECKING:
     from replidict import aio as aio

@@ -76,7 +76,7 @@ class Status:
 
     feature_level: int = 1
     """The feature level of the cluster. It limits the available operations to those that every member's release
-    supports. It is 5 with release 0.5.0, 6 with 0.6.0, and 7 with 0.7.0."""
+    supports. It is 7 with release 1.3.3, and 8 with 2.0.0."""
 
     watchers: int = 0
     """The number of open watches in this process. If this process runs the node, the watches of attached processes are
@@ -393,7 +393,7 @@ class ProgramInfo:
     """A connected or attached program, as `replidict clients` and the status page show it."""
 
     name: str
-    """The host, process id and name that the program reports. Release 0.5.0 reports none, so its node describes it."""
+    """The host, process id and name that the program reports."""
     node: str
     release: str
     token: str | None

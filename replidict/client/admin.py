@@ -29,9 +29,6 @@ PAUSE = 0.02
 GRACE = 2.0
 """Extra time to wait for an answer after the request's timeout has expired, in seconds."""
 
-PROGRAMS_LEVEL = 6
-"""The feature level of the first release whose nodes know `GetPrograms`."""
-
 
 class RemoteAdmin:
     """Lists and changes the members for a process that has a copy. Must not be called from a node's thread."""
@@ -61,13 +58,7 @@ class RemoteAdmin:
 
     def programs(self) -> list[ProgramInfo]:
         """Return the programs that use the node."""
-
-        def make_request(number: int) -> msg.GetPrograms:
-            if self.copy.link.node_level < PROGRAMS_LEVEL:
-                raise self.copy.link.node_too_old()
-            return msg.GetPrograms(number)
-
-        return self._ask_and_retry(make_request).programs
+        return self._ask_and_retry(msg.GetPrograms).programs
 
     def _ask_and_retry(self, make_request: Callable[[int], msg.Request]) -> msg.Reply:
         """Send a request that changes nothing, and repeat it until it is answered or the timeout expires."""

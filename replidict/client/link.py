@@ -38,7 +38,7 @@ from replidict.runtime.watchdog import Stuck
 from replidict.status import Status
 from replidict.text import printable
 from replidict.transport.framing import FrameConnection, WireError
-from replidict.version import LEVEL, level_too_low, version_with
+from replidict.version import LEVEL, level_too_low
 
 Body = TypeVar("Body", bytes, bytearray)
 Decoded = TypeVar("Decoded")
@@ -114,8 +114,6 @@ class NodeLink(ABC):
         """How many whole updates a partial copy has received. Each answer to a query comes in one."""
         self.accepted = False
         """Whether the node has accepted this process on this connection."""
-        self.node_level = LEVEL
-        """The highest feature level that the node supports. It drops the connection for a message of a later level."""
         self.last_status: msg.NodeStatus | None = None
         """The most recent status report from the node, perhaps received on an earlier connection."""
         self.reported = Latch()
@@ -273,13 +271,6 @@ class NodeLink(ABC):
         self._index_to_verify, _ = self.position
         hello = msgspec.structs.replace(hello, subscribe=self.copy.subscription(), program=program_name())
         connection.send(msg.encode(hello))
-
-    def node_too_old(self) -> ReplidictError:
-        """Return the error for a request that an older node doesn't know."""
-        return ReplidictError(
-            f"the node {self.address} runs replidict {version_with(self.node_level)}, which can't answer this: upgrade "
-            "it, or use a node with a newer release"
-        )
 
     def leave(self) -> None:
         """Disconnect from the node. Called when this copy stops."""
@@ -440,8 +431,7 @@ class ReportedCluster:
         if self._link.last_status is None or max(self.current, status.feature_level) >= LEVEL:
             return None
         # A node that has reached the level of its own release gives no reason.
-        version = version_with(self._link.node_level)
-        upgrade_advice = f"{status.address or 'the node'} runs replidict {version}: upgrade replidict there"
+        upgrade_advice = f"{status.address or 'the node'} runs an earlier release: upgrade replidict there"
         return status.level_waits_for or upgrade_advice
 
     def now(self) -> int:

@@ -26,7 +26,7 @@ from replidict.runtime.watchdog import Stuck, stuck_after
 from replidict.status import Status
 from replidict.transport.framing import WireError
 from replidict.transport.unix import UnixConnection
-from replidict.version import THIS
+from replidict.version import OLDEST, THIS
 
 logger = Logger(__name__)
 
@@ -79,7 +79,12 @@ class LocalLink(NodeLink):
         return link
 
     def identify(self, attached: msg.Attached) -> None:
-        """Remember which node has accepted this process."""
+        """Remember which node has accepted this process. Raises `StorageError` if its release is too old."""
+        if attached.level < OLDEST.level:
+            raise StorageError(
+                f"the shared node runs a release of replidict before {OLDEST.version}, which this one can't use: stop "
+                "all programs that share it, and then start them with this release"
+            )
         self.cluster_id = attached.cluster_id
         self.node_id = attached.node_id
         self.address = attached.address
@@ -195,7 +200,6 @@ class LocalLink(NodeLink):
             case msg.Attached():
                 self._learn(message)
                 self.identify(message)
-                self.node_level = message.level
                 self.accepted = True
                 self.refusal = None
                 self.copy.on_accepted()

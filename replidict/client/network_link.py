@@ -366,8 +366,7 @@ class NetworkLink(NodeLink):
                 self._pong = message
                 self._judge.on_pong(message, self.clock())
                 self._check_if_node_is_current(self.post)
-            case msg.Connected(identity, address, old_secret, level):
-                self.node_level = level
+            case msg.Connected(identity, address, old_secret):
                 self._note_secret(address, old_secret)
                 self.address = address
                 self.accepted = True

@@ -75,9 +75,6 @@ class RemoteReads(Reads):
         if type(read) is not QueryRead:
             query = _BARRIER
             linearizable = True
-        elif read.query.level > self._link.node_level:
-            read.answer(self._link.node_too_old())
-            return
         else:
             query = read.encoded
             linearizable = read.linearizable

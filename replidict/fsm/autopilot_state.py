@@ -7,9 +7,6 @@ from typing import Annotated, Literal
 
 import msgspec
 
-AUTOPILOT_LEVEL = 4
-"""The feature level that a cluster needs before a configuration may have an `AutopilotState`."""
-
 _Name = Annotated[str, msgspec.Meta(max_length=300)]
 _Count = Annotated[int, msgspec.Meta(ge=1, lt=2**62)]
 _AT_MOST = msgspec.Meta(max_length=1000)

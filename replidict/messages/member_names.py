@@ -8,9 +8,6 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-MOVING_LEVEL = 5
-"""The feature level from which a member may have another address than its name."""
-
 _MARK = "#"
 _NAME = re.compile(r"[\w.\-\[\]:%]+:\d+(?:#[\w-]+)?")
 

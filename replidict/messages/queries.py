@@ -6,7 +6,7 @@ sub-dict.
 
 from __future__ import annotations
 
-from typing import ClassVar, TypeAlias
+from typing import TypeAlias
 
 import msgspec
 
@@ -26,9 +26,6 @@ def unpack_text(data: bytes) -> str:
 
 class _Query(msgspec.Struct, frozen=True, array_like=True):
     """The base class of all queries."""
-
-    level: ClassVar[int] = 5
-    """The feature level of the first release whose nodes know the query."""
 
 
 class Expected(msgspec.Struct, frozen=True, array_like=True):
@@ -119,18 +116,15 @@ class Tokens(_Query, frozen=True, tag=10):
 
 
 class Quotas(_Query, frozen=True, tag=104):
-    """List the `quotas`, sorted by prefix. Needs feature level 6."""
-
-    level = 6
+    """List the `quotas`, sorted by prefix."""
 
     under: bytes = b""
-    """Only the quotas with this prefix are wanted. Nodes before 0.8.0 ignore that, and list all."""
+    """Only the quotas with this prefix are wanted."""
 
 
 class SumUsage(_Query, frozen=True, tag=112):
     """Add up the keys under a prefix by their next "/": `rows`, whose values `local_copy.usage.groups_in` decodes."""
 
-    level = 6
     prefix: bytes
     limit: int | None = None
     """How many of the largest groups are wanted, or None for all."""

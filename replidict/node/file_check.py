@@ -25,8 +25,9 @@ from replidict.storage.archive.node_files import check_file
 from replidict.storage.archive.places import Folder
 from replidict.storage.atomic_files import connected
 from replidict.storage.damage import is_unreadable
-from replidict.storage.database import check_inside, path_of, refusing
+from replidict.storage.database import check_inside, refusing
 from replidict.storage.lost_files import FilesLostError
+from replidict.storage.node_file import path_of
 
 logger = Logger(__name__)
 

@@ -24,7 +24,6 @@ from replidict.fsm.size.total import size_of
 from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy.proposals import Proposals
 from replidict.local_copy.watch_history import History
-from replidict.node.feature_level import FeatureLevel
 from replidict.node.memory_guard import SMALL_HISTORY, SMALL_LOG, MemoryGuard
 from replidict.options import NO_NETWORK, MiB, Options
 from replidict.raft.engine import Engine
@@ -81,7 +80,6 @@ class LimitKeeper:
         self,
         engine: Engine,
         machine: StateMachine,
-        level: FeatureLevel,
         history: History,
         proposals: Proposals,
         memory: int | None,
@@ -89,7 +87,6 @@ class LimitKeeper:
         """`memory` is how many bytes this process may use, if that is known."""
         self._engine = engine
         self._machine = machine
-        self._level = level
         self._history = history
         self._memory = memory
         self._proposed: tuple[int, dict[str, int]] = (0, {})  # the term, and the limits that were proposed in it
@@ -103,16 +100,16 @@ class LimitKeeper:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether the state could have this node's limit, but has another one."""
+        """Whether the state has another limit for this node than its options."""
         state = self._engine.state
         machine = self._machine
         logged = None if machine.size_limit is None else machine.size_limit.members.get(state.address)
-        return machine.level >= cmd.LIMITS_LEVEL and state.options.max_dict_bytes != logged
+        return state.options.max_dict_bytes != logged
 
     def step(self) -> None:
         """Propose the limits if they have changed, and warn if the dict is full or nearly so."""
         engine = self._engine
-        if engine.state.is_leader and self._level.for_next_entry >= cmd.LIMITS_LEVEL and engine.transfer.target is None:
+        if engine.state.is_leader and engine.transfer.target is None:
             self._propose()
         size = size_of(self._machine)
         refusals = self._machine.refused_as_full

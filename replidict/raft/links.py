@@ -14,8 +14,6 @@ Rules:
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
 from replidict.messages.peer_messages import Link, LinksAre
 from replidict.raft.outbox import Outbox
 from replidict.raft.peer import Peer
@@ -86,15 +84,8 @@ class Links:
         )
 
     def _send(self, peer: Peer, report: LinksAre) -> None:
-        """Send a report to a peer, and remember that the peer has it.
-
-        Releases before 0.7.0 don't know `level_holds`. So the report also says, in the older field `level_hold`, why
-        this node keeps the cluster from rising to the peer's feature level, if it does.
-        """
-        hold_reason = ""
-        if peer.release is not None:
-            hold_reason = self.level_holds.get(peer.release.level, "")
-        if self._outbox.send(peer, replace(report, level_hold=hold_reason)):
+        """Send a report to a peer, and remember that the peer has it."""
+        if self._outbox.send(peer, report):
             peer.report_sent = report
         else:
             self.changed = True  # try again in the next step

@@ -56,9 +56,6 @@ FIRST_PAUSE = 1.0
 LONGEST_PAUSE = 60.0
 """The longest pause between two speed tests, in seconds."""
 
-SPEED_TEST_LEVEL = 7
-"""The feature level of the first release that knows `TryLinks`."""
-
 
 @dataclass
 class _Slowdown:
@@ -180,8 +177,6 @@ class SlowLinks:
         """Ask each voter to show that it can send a majority as many bytes as the leader has had in flight to it,
         `FASTER` times as fast as the leader (rule 3). The results go into `slowdown.passed`."""
         for peer in self._other_voters():
-            if peer.release is None or peer.release.level < SPEED_TEST_LEVEL:
-                continue  # its release doesn't know tests
             in_flight = slowdown.most_in_flight[peer.address]
             size = min(in_flight, SPEED_TEST_BYTES)
             time_for_all_bytes = self.majority_wait / FASTER

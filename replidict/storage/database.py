@@ -15,16 +15,16 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Literal
-from urllib.parse import urlsplit
 
 from typing_extensions import override
 
 from replidict.errors import StorageError
 from replidict.runtime.logging_thread import Logger
-from replidict.runtime.operating_system import FSYNC_STOPS_IN_CACHE, path_in_url, sqlite_uri, sync
+from replidict.runtime.operating_system import FSYNC_STOPS_IN_CACHE, sqlite_uri, sync
 from replidict.signals import reraise_signal
 from replidict.storage import atomic_files, disk_space, high_water_mark, schema
 from replidict.storage.damage import FAILURES, FULL_ADVICE, damaged, file_advice, is_damage, is_unreadable, sqlite_code
+from replidict.storage.migrations import convert_to_auto_vacuum
 from replidict.storage.write_ahead_log import (
     WriteAheadLog,
     check_wal,
@@ -94,11 +94,6 @@ def _keeping_wal(file: Path) -> Iterator[sqlite3.Connection]:
         yield reader
 
 
-def path_of(uri: str) -> Path:
-    """Return the path in the URI of a database."""
-    return Path(path_in_url(urlsplit(uri).path))
-
-
 def connect(
     file: Path,
     durability: Literal["fsync", "process"],
@@ -137,7 +132,7 @@ def connect(
         forget_size(file)
         emptied = _empty_wal(db, file)
         until_emptied.close()
-        if emptied and _convert_to_auto_vacuum(db, file):
+        if emptied and convert_to_auto_vacuum(db, file):
             return connect(file, durability)  # the file was replaced, and `db` is closed
         _take_charge_of_wal(db, synced=durability == "fsync", is_empty=emptied, had_frames=has_wal)
         db.execute(f"PRAGMA busy_timeout = {round(BUSY_TIMEOUT * 1000)}")
@@ -203,35 +198,6 @@ def _empty_wal(db: sqlite3.Connection, file: Path) -> bool:
         return False
     if busy:
         raise StorageError(f"{file}: another program is using it. Close that program, and open the node again")
-    return True
-
-
-def _convert_to_auto_vacuum(db: sqlite3.Connection, file: Path) -> bool:
-    """If an earlier release created the database without `auto_vacuum`, replace it with a copy that has it and can
-    shrink. Returns True if it was replaced; `db` is then closed. Does nothing if the disk has no room for a copy.
-    Raises `OSError`."""
-    if db.execute("PRAGMA auto_vacuum").fetchone()[0]:
-        return False
-    copy = file.with_name(f"{file.name}.new")
-    atomic_files.remove(copy)  # left behind by a process that was killed
-    free, reserve = disk_space.reserve_of(file.parent)
-    if free < disk_space.used_bytes(db) + reserve:
-        return False
-    try:
-        atomic_files.make_private(copy)
-        db.execute("PRAGMA auto_vacuum = INCREMENTAL")
-        try:
-            db.execute("VACUUM INTO ?", (str(copy),))
-        except sqlite3.OperationalError as error:
-            if sqlite_code(error) != sqlite3.SQLITE_FULL:
-                raise
-            return False
-        sync(copy)
-        db.close()  # also removes the empty write-ahead log
-        copy.replace(file)
-        sync(file.parent)
-    finally:
-        atomic_files.remove(copy)
     return True
 
 

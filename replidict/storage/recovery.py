@@ -263,7 +263,7 @@ class Survivors:
             "vote": schema.Vote(term, None, chosen.vote.cuts),
             "members": schema.Members(index, only_member.voters, [], only_member.node_ids),
             "joined_at": 0,
-            "pins": schema.Pins({}, met_older=False),
+            "pins": schema.Pins({}),
             "recovered": msgspec.structs.replace(recovered, last_index=last_index),
         }
         schema.put_metadata(db, metadata)

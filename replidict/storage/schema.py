@@ -20,7 +20,7 @@ from replidict.messages.discovery_messages import Promises
 from replidict.messages.peer_messages import Acknowledged, Entry
 from replidict.runtime.crc import crc32
 from replidict.runtime.long_work import keep_alive, with_keep_alive
-from replidict.version import LEVEL
+from replidict.version import LEVEL, OLDEST
 
 # -- records ----------------------------------------------------------------------------------------------------------
 #
@@ -131,7 +131,7 @@ class Pins(msgspec.Struct, frozen=True, array_like=True):
     acknowledged: dict[str, Acknowledged] = {}
     """What members had stored when their last connection ended, by node id."""
     met_older: bool = True
-    """Whether a release in which members can't move has written this file, or was a peer under release 0.5.0."""
+    """Unused, but the fields after it must keep their positions."""
     roster: dict[str, str] = {}
     """The ids of the founders on which this node's history has counted, by name (see `raft.roster`)."""
     witnesses: list[str] = []
@@ -336,18 +336,18 @@ def _number_of_now() -> int:
 # 1. The format depends on the highest feature level in the file's log. When the node writes a log entry that raises the
 #    level, or installs a snapshot with a higher level, the same transaction also upgrades the file. From then on, older
 #    releases refuse to open the file, because they would misread it. Until then, the node can be downgraded to an older
-#    release. A restored file has the level of its backup, but at least that of `version.OLDEST`.
+#    release. A node's file has at least the level of `version.OLDEST`, even if its state is older: a new file begins
+#    there, and an old one is upgraded when a node opens it (see `migrations`).
 # 2. Format 1 is that of release 0.1.0. From level 2 on, the format of each level has an even number (level 2: 2, level
 #    3: 4). These formats also have a table `kept`, whose named rows contain the replicated state other than keys and
 #    sessions.
-# 3. Adding 1 to an even format number gives the same format plus the tables for large values. From level 2 on, a
-#    node's own file is upgraded to this format when the first large value is written. Snapshots never have these
-#    tables.
-# 4. From level 7 on, a node's own file gets the table `journal` when it first needs it. Its format stays the same.
+# 3. Adding 1 to an even format number gives the same format plus the tables for large values. A node's own file is
+#    upgraded to this format when the first large value is written. Snapshots never have these tables.
+# 4. A node's own file gets the table `journal` when it first needs it. Its format stays the same.
 
 
 FIRST = 1
-"""The format of a new file."""
+"""The format of release 0.1.0."""
 
 LATEST = 2 * LEVEL - 1
 """The highest format that this release can read."""
@@ -376,11 +376,6 @@ class FileFormat:
         self.has_large = has_large(number)
         """Whether the file has the tables for large values."""
 
-    @property
-    def keeps(self) -> bool:
-        """Whether the file has a table `kept`."""
-        return has_system_rows(self.number)
-
     def upgrade_for(self, entries: Iterable[Entry]) -> None:
         """Upgrade the file if one of these new entries raises the feature level, so that older releases refuse it."""
         for entry in entries:
@@ -393,13 +388,13 @@ class FileFormat:
         is part of the caller's transaction. Raises `sqlite3.Error`."""
         if level <= self.level:
             return
-        if not self.keeps:
+        if not has_system_rows(self.number):
             self._db.execute(_CREATE_SYSTEM_ROWS)
         self._write(2 * level - 2 + self.has_large)
 
     def add_large(self) -> None:
-        """Add the tables for large values, unless the file already has them. The file must have the table `kept`. This
-        is part of the caller's transaction. Raises `sqlite3.Error`."""
+        """Add the tables for large values, unless the file already has them. This is part of the caller's
+        transaction. Raises `sqlite3.Error`."""
         if not self.has_large:
             for table in _LARGE:
                 self._db.execute(table)
@@ -453,14 +448,15 @@ _FIRST_TABLES = (
 
 
 def create(connection: sqlite3.Connection) -> None:
-    """Create the tables of format 1 in an empty file. Don't change their definitions, because release 0.1.0 must be
-    able to read them: add new tables instead."""
+    """Create the tables of a node in an empty file. Don't change their definitions, because existing files keep theirs:
+    add new tables instead."""
     # `scrubber.Shrinker` needs this. It must be set before the first table is created.
     connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
     for table in _FIRST_TABLES:
         connection.execute(table)
     connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
     connection.execute(f"PRAGMA user_version = {FIRST}")
+    FileFormat(connection).upgrade_to(OLDEST.level)  # not higher, because the node may have `max_feature_level`
 
 
 # -- bulk insert ------------------------------------------------------------------------------------------------------

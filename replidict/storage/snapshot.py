@@ -36,7 +36,7 @@ from replidict.runtime.progress import Progress, no_progress, reported
 from replidict.storage import atomic_files, disk_space, schema
 from replidict.storage.atomic_files import connected, remove
 from replidict.storage.damage import FAILURES, damaged, is_damage
-from replidict.storage.database import path_of
+from replidict.storage.node_file import path_of
 from replidict.storage.schema import Applied, Damage, Origin, format_of, has_large, put_metadata
 from replidict.storage.state.journal import merged_queries, read_journal
 from replidict.storage.state.large_values import state_rows

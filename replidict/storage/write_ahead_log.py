@@ -24,9 +24,8 @@ Rules:
    synced before that transaction began. So the log is damaged.
 3. The header is synced before the first frame is written. So a bad header followed by data means that the log is
    damaged, unless the whole file is zeros (see `presize`).
-4. From feature level 7 on, the log's size is synced to the mark before the first commit in it is acknowledged. A log
-   that is then missing, shorter or without a header is damaged. The record is cleared before the log shrinks or is
-   closed. An older release would not clear it, so it is not written while one can open the file. Another SQLite
+4. The log's size is synced to the mark before the first commit in it is acknowledged. A log that is then missing,
+   shorter or without a header is damaged. The record is cleared before the log shrinks or is closed. Another SQLite
    program may copy the log, and delete or truncate it. The database then has entries that the node never copied.
    From a checkpoint until the next new entry, there are no such entries. So during that time, each vote and each change
    of the log's end is synced to the mark, and the mark alone decides whether a missing or empty log held anything.
@@ -92,9 +91,6 @@ SPARE_BYTES = 1024 * 1024
 
 LOOK_EVERY = 256 * 1024
 """A node counts the frames again after it has written about this many bytes, so most commits need no system call."""
-
-RECORDING_LEVEL = 7
-"""The feature level from which the log's size is recorded (rule 4)."""
 
 _SECTOR = 512  # a disk writes at least this many bytes atomically
 _MAGIC = 0x377F0682
@@ -523,19 +519,17 @@ class WriteAheadLog:
         if FSYNC_STOPS_IN_CACHE and self.mark is not None:
             sync_descriptor(self._log.fileno())
 
-    def after_commit(
-        self, db: sqlite3.Connection, level: int, checkpoint: Callable[[], object], *, has_deleted: bool
-    ) -> int:
+    def after_commit(self, db: sqlite3.Connection, checkpoint: Callable[[], object], *, has_deleted: bool) -> int:
         """Do what is due after a commit: record the write-ahead log's size in the high-water mark, so that a loss of
         that log is noticed, and call `checkpoint` if it is long. Returns how many bytes may be written before the next
         call.
 
-        `level` is the file's feature level. `has_deleted` says whether the commit may have deleted Raft log entries.
+        `has_deleted` says whether the commit may have deleted Raft log entries.
         """
         frames, _ = self._committed()
         if not frames:
             return 0
-        if self.mark is not None and level >= RECORDING_LEVEL:
+        if self.mark is not None:
             is_growing = self.mark.wal_bytes < log_bytes(self._page_bytes)
             if is_growing or has_deleted or self._is_mark_exact:
                 self._record(db, self.mark)

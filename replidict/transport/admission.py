@@ -20,7 +20,6 @@ from replidict.messages.peer_messages import encode
 from replidict.runtime.shares import Shares
 from replidict.transport.framing import frame
 from replidict.transport.sockets import SocketConnection
-from replidict.version import Release
 
 # -- clients ----------------------------------------------------------------------------------------------------------
 #
@@ -241,12 +240,6 @@ class Clients:
         """Return the token with which a client has authenticated, or None if it may do everything. Raises `KeyError` if
         the client is gone."""
         return self._clients[number].token
-
-    def release_of(self, number: int) -> Release:
-        """Return a client's release. Raises `KeyError` if the client is gone."""
-        hello = self._clients[number].connection.session.peer
-        assert hello is not None
-        return hello.release
 
     def check_tokens(self) -> None:
         """Fail the reads of clients whose token has ended, and disconnect those clients. Call this regularly."""

@@ -17,13 +17,13 @@ from replidict.errors import AccessDenied, ReplidictError, SecurityError, receiv
 from replidict.messages.client_messages import Answer, Request, decode_answer, decode_request
 from replidict.messages.peer_messages import NUMBER_MAX, Lineage, Message, Number, Process, decode, encode
 from replidict.options import FRAME_MAX
-from replidict.security import TYPED_LEVEL, Security
+from replidict.security import Security
 from replidict.text import printable
 from replidict.token_keys import is_holders_proof, nodes_proof
 from replidict.transport.certificate import Certificate
 from replidict.transport.framing import FrameReader, TlsPipe, WireError, frame
 from replidict.transport.proofs import Side, origin_of, sides_of, token_refusal_mac, transcript_of
-from replidict.version import OLDEST, THIS, Release
+from replidict.version import THIS, Release, release_too_old
 
 if TYPE_CHECKING:
     import ssl
@@ -41,9 +41,6 @@ MAGIC = "replidict"
 VERSION = 1
 """The version of the protocol. Both ends of a connection must have the same one."""
 
-LEGACY_LEVEL_MAX = 6
-"""The highest value that is sent in `Hello.level`, because a leader of 0.6.0 ignores the holds of peers with a higher
-level."""
 NONCE_BYTES = 32
 
 _Text = Annotated[str, msgspec.Meta(max_length=300)]
@@ -58,8 +55,8 @@ class Preamble(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Hello(Preamble, frozen=True, tag=1):
-    """The first frame that each side sends, with its identity and a nonce. Release 0.1.0 does not send the fields after
-    `nonce`, releases before 0.4.0 send neither `process_id` nor `keeps_copy`, and 0.4.0 sends nothing after them."""
+    """The first frame that each side sends, with its identity and a nonce. The fields after `nonce` have defaults, so
+    that the `Hello` of any old release can be decoded, and refused with the reason."""
 
     mode: Literal["plain", "secret", "tls"]
     cluster_id: _Text
@@ -73,14 +70,14 @@ class Hello(Preamble, frozen=True, tag=1):
     keeps_copy: bool = False
     last_index: Number = NUMBER_MAX
     """The index of the last entry in the sender's log."""
-    encrypts: bool = False
-    """Always sent as True. Otherwise, release 0.5.0 would not start TLS for a secret."""
+    encrypts: bool = True
+    """Unused, but the fields after it must keep their positions."""
     token_id: Annotated[str, msgspec.Meta(max_length=64)] = ""
     """The id of the token with which a client is going to authenticate."""
     max_frame_bytes: Number = FRAME_MAX
     """The largest frame that a node takes from the holder of a token."""
     highest_level: Number = 0
-    """The highest feature level that the sender supports. Releases before 0.7.0 send it only as `level`."""
+    """The highest feature level that the sender supports. Release 1.3.3 sends a lower one in `level`."""
     lineage: Lineage = Lineage()
 
     @property
@@ -264,13 +261,12 @@ def _new_hello(me: NodeIdentity, security: Security, max_frame_bytes: int) -> He
         node_id=me.node_id,
         address=me.address,
         nonce=secrets.token_bytes(NONCE_BYTES),
-        level=min(THIS.level, LEGACY_LEVEL_MAX),
+        level=THIS.level,
         version_name=THIS.version,
         may_hold_lease=me.may_hold_lease,
         process_id=me.process_id,
         keeps_copy=me.keeps_copy,
         last_index=me.last_index,
-        encrypts=True,
         token_id="" if security.token is None else security.token.id,
         max_frame_bytes=max_frame_bytes,
         highest_level=THIS.level,
@@ -571,11 +567,8 @@ class WireSession:
             return _Sides(Side(token.proof(transcript)), Side(nodes_proof(token.verifier, transcript)))
         if security.mode != "secret":
             return _Sides(Side(), Side())  # in plain mode and TLS mode, the proofs are empty
-        # An older release uses the secret exactly as it was saved in its file. That gives the second key.
-        as_saved = peer.release.level < TYPED_LEVEL
-        key_number = 1 if as_saved else 0
         # A client has no keys yet, because it learns the cluster id only from the node's `Hello`.
-        key = self._keys[key_number] if self._keys else security.stretch(peer.cluster_id, as_saved)
+        key = self._keys[0] if self._keys else security.stretch(peer.cluster_id)
         return _Sides(*sides_of(key, transcript))
 
     def _send_hello(self) -> None:
@@ -632,10 +625,8 @@ class WireSession:
         me = self._me
         peer_name = printable(hello.address) or "a client"
         is_initiator = self._called is not None  # `_called` is the address that this side has dialed
-        if hello.release.level < OLDEST.level:
-            self._refuse("version", f"{peer_name} runs replidict {hello.release.version}, and "
-                         f"{me.address or 'this client'} {THIS.version}, which talks to {OLDEST.version} and later: "
-                         "upgrade it")  # fmt: skip
+        if hello.release.is_too_old:
+            self._refuse("version", release_too_old(peer_name, hello.release))
         self._check_mode(hello, peer_name)
         caller = me if is_initiator else hello
         self.is_client = not caller.address
@@ -747,7 +738,7 @@ class WireSession:
             self._refuse(
                 "secret", f"{own_name} and {peer_name} were given different secrets: give both the same secret="
             )
-        self.old_secret = self._sides not in candidates[:2]  # the current secret has two keys
+        self.old_secret = self._sides != candidates[0]
 
     def _sides_of_acceptor(self) -> list[_Sides]:
         """Return the sides for each key that this side accepts."""

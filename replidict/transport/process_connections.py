@@ -24,9 +24,6 @@ from replidict.transport.unix import FULL_BYTES
 PROCESS_SILENCE = 30.0
 """A node disconnects a process from which it has received nothing for this many seconds."""
 
-CONNECT_LEVEL = 4
-"""The feature level that a cluster needs before processes can connect to it."""
-
 Handler = Callable[[bytearray], None]
 
 

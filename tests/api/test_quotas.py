@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from replidict import Archive, DictFull, NotCommitted, Options, Quota, ReadTimeout, ReplicatedDict
+from replidict import Archive, DictFull, NotCommitted, Quota, ReadTimeout, ReplicatedDict
 from replidict.calls import quotas
 from tests.support.clusters import in_an_outage, wait_until
 from tests.support.two_programs import node_and_token
@@ -34,7 +34,7 @@ def test_the_oldest_write_is_evicted_in_the_revision_of_the_new_one(any_dict):
     """When a write exceeds an evicting quota, the least recently written key is evicted in the same revision, and a
     watch sees it expire. On a sub-dict, the prefixes of quotas are relative."""
     site = any_dict.sub("site/")
-    any_dict.set_quota("other/", 1)
+    any_dict.set_quota("other/", 300)
     site.set_quota("c/", 3000, evict=True)
     for key in "aba":
         site[f"c/{key}"] = PAGE
@@ -88,16 +88,8 @@ def test_a_likely_mistake_in_the_size_gets_a_warning(any_dict, caplog):
     d.set_quota("b/", half)
     assert "quota" not in caplog.text
     d.set_quota("b/", half, evict=True)
-    d.set_quota("c/", 200, evict=True)
-    assert "'b/', caches may take" in caplog.text and "'c/' is only 200 bytes" in caplog.text
-
-
-def test_level_5_has_no_quotas(tmp_path):
-    """At feature level 5, there are no quotas, and `set_quota` raises an error that mentions the level."""
-    with ReplicatedDict(tmp_path, options=Options(max_feature_level=5)) as d:
-        assert d.quotas() == ()
-        with pytest.raises(NotCommitted, match="level"):
-            d.set_quota("c/", 1000, timeout=0.3)
+    d.set_quota("c/", 300, evict=True)
+    assert "'b/', caches may take" in caplog.text and "'c/' is only 300 bytes" in caplog.text
 
 
 def test_a_token_sees_only_the_quotas_that_it_may_read(tmp_path):
@@ -105,7 +97,7 @@ def test_a_token_sees_only_the_quotas_that_it_may_read(tmp_path):
     reveal its size."""
     with node_and_token(tmp_path) as (node, token):
         for prefix in ("ap", "app/c/", "flags/", "other/"):
-            node.set_quota(prefix, 1)
+            node.set_quota(prefix, 261)
         with ReplicatedDict.connect(node.status().address, token=token) as d:
             assert [each.prefix for each in d.quotas()] == ["app/c/", "flags/"]
             with pytest.raises(DictFull, match=r"'ap' has no room for \d+ more bytes\."):

@@ -194,7 +194,7 @@ def test_a_slow_comparison_sees_no_moved_deadline(d, now, monkeypatch):
 
         monkeypatch.setattr("replidict.calls.revert.asking", slowly)
         later = SimpleNamespace(now=lambda: waiter.copy.cluster_clock.now() + sum(passed))
-        copy = SimpleNamespace(cluster_clock=later, keeps_wall_deadlines=waiter.copy.keeps_wall_deadlines)
+        copy = SimpleNamespace(cluster_clock=later)
         return plan.compare(SimpleNamespace(copy=copy), seconds)
 
     # No key would be added, changed or deleted.

@@ -191,7 +191,7 @@ REFUSED = {
     "ReplicatedDict.tokens": lambda d: d.tokens(),
     "ReplicatedDict.update_token": lambda d: d.update_token("app", write=""),
     "ReplicatedDict.revoke_token": lambda d: d.revoke_token("app"),
-    "ReplicatedDict.set_quota": lambda d: d.set_quota("flags/", 1),
+    "ReplicatedDict.set_quota": lambda d: d.set_quota("flags/", 1000),
     "ReplicatedDict.add_peer": lambda d: d.add_peer(blocking(d).status().address),
     "ReplicatedDict.remove_peer": lambda d: d.remove_peer(blocking(d).status().address),
     "ReplicatedDict.transfer_leadership": lambda d: d.transfer_leadership(),

@@ -22,7 +22,7 @@ from replidict.cli.formats.detection import FORMATS, read_entries
 from replidict.cli.formats.exports import BEGIN, END, from_line, line_of
 from replidict.cli.formats.input_limits import long_ints
 from replidict.cli.formats.source import CHUNK, InvalidFile
-from replidict.cli.formats.tagged import to_tagged
+from replidict.cli.formats.tagged import from_tagged, to_tagged
 from replidict.cli.import_file import Checked
 from replidict.fsm.values.codec import decode, encode
 from replidict.messages import client_messages as msg
@@ -248,10 +248,11 @@ def test_an_offset_that_contradicts_the_zone(tag, text):
         read_time(f"{text}[Europe/Berlin]", tag)
 
 
-def test_a_repeated_hour_is_exported_so_that_older_releases_read_it():
-    """A datetime in the second occurrence of a repeated hour is exported with the `$msgpack` tag, which older releases
-    read correctly."""
-    assert list(to_tagged(dt.datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")))) == ["$msgpack"]
+def test_a_repeated_hour_is_exported_exactly():
+    """A datetime in the second occurrence of a repeated hour comes back as that occurrence."""
+    second = dt.datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
+    back = from_tagged(to_tagged(second))
+    assert (back, back.fold, back.tzinfo) == (second, 1, second.tzinfo)
 
 
 # -- .env files --------------------------------------------------------------------------------------------------------

@@ -9,9 +9,10 @@ import pytest
 
 from replidict import Options, ReplicatedDict
 from replidict.cli.local_node import LocalNode
+from replidict.errors import InUseError
 from replidict.node.lifecycle import opening
 from replidict.storage import last_run
-from replidict.storage.directory import Directory, InUseError, level_of
+from replidict.storage.directory import Directory, level_of
 from tests.support.clusters import free_addresses
 from tests.support.command import run, stdout_of
 from tests.support.wire import SECRET

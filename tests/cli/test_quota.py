@@ -34,7 +34,7 @@ def test_set_list_and_remove(node):
     assert json.loads(stdout_of(node, "quota", "list", "--json")) == {"quotas": [listed]}
     assert run(node, "set", "c/key", "x" * 1000).exit_code == 5
     assert [run(node, "quota", "remove", "c/").exit_code for _ in range(2)] == [0, 1]
-    node.set_quota("\x1b[2J\n", 1)
+    node.set_quota("\x1b[2J\n", 1000)
     assert r"\x1b[2J\n" in stdout_of(node, "quota", "list")
 
 
@@ -48,13 +48,14 @@ def test_mistakes_are_refused(node):
         ("new/", "200", "add a unit"),
         ("c/", "1.5", "add a unit"),
         ("c/", "512", "512B"),
+        ("c/", "200B", "large enough for a key"),
         ("c/*", "1g", "'c/'"),
         ("", "1", "any"),
     ]:
         done = run(node, "quota", "set", prefix, size, "--evict")
         assert done.exit_code == 2 and advice in done.stderr
     assert node.quotas() == ()
-    stdout_of(node, "quota", "set", "c/", "200B", "--evict")
+    stdout_of(node, "quota", "set", "c/", "300B", "--evict")
     assert not node  # the new quota has evicted the key
 
 

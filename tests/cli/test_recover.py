@@ -312,7 +312,7 @@ def test_the_furthest_must_be_named_first(disks: list[Path]) -> None:
         ("of another cluster", 1, "not members of one cluster"),
         ("named twice", 2, "named twice"),
         ("missing", 5, "no such directory"),
-        ("torn", 5, "already acknowledged"),
+        ("torn", 5, "was cut off"),
     ],
 )
 def test_what_is_refused_beside_it(disks: list[Path], other: str, status: int, message: str) -> None:

@@ -22,10 +22,8 @@ from replidict.cli.keys import _pages
 from replidict.errors import EncodingError
 from replidict.fsm.values.codec import decode, encode
 from replidict.messages import client_messages as msg
-from replidict.messages.client_messages import ExportRequest
 from replidict.node.serving import request_handler
-from replidict.transport import admission, handshake
-from replidict.version import LEVEL, OLDEST
+from replidict.transport import admission
 from tests.support.clusters import Dict, client_of, cluster, wait_until, wire_of
 from tests.support.command import run, stdout_of
 from tests.support.values import exactly_equal
@@ -257,16 +255,6 @@ def test_delete_everything_with_a_prefix(node: Dict) -> None:
     for words in (["--prefix", ""], ["b", "--prefix", "b"], ["--prefix", "b", "--prefix", "c"], []):
         assert run(node, "delete", *words).exit_code == 2
     assert len(node) == 2
-
-
-def test_an_older_node_gets_no_request_that_it_does_not_know(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node would disconnect at a request that it doesn't know, so the command refuses to send one."""
-    monkeypatch.setattr(handshake, "THIS", OLDEST)
-    monkeypatch.setattr(ExportRequest, "since", LEVEL)
-    with cluster(tmp_path, 1) as (node,):
-        refused = run(node, "export")
-        assert refused.exit_code == 1 and f"runs replidict {OLDEST.version}, which can't do this" in refused.stderr
-        assert refused.stdout == "" == stdout_of(node, "keys")
 
 
 @pytest.mark.parametrize(

@@ -39,7 +39,7 @@ from replidict.storage.recovery import survivors
 from replidict.transport import admission, process_connections, tcp_transport
 from replidict.transport.host_lookup import numeric
 from replidict.transport.process_connections import ProcessConnection
-from replidict.version import OLDEST, Release
+from replidict.version import OLDEST
 from tests.support.clusters import (
     QUICK,
     client_of,
@@ -343,15 +343,14 @@ def test_a_renewal_overtakes_what_is_stuck(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_connect_needs_level_4(tmp_path, monkeypatch):
-    """`connect` fails with an error that names both levels if the cluster's feature level is below 4."""
-    # Make the node behave like release 0.3.0, which has level 3.
-    monkeypatch.setattr("replidict.node.feature_level.THIS", Release(3, "0.3.0"))
-    monkeypatch.setattr("replidict.node.feature_level.OLDEST", Release(3, "0.3.0"))
-    with single_node(tmp_path / "n") as (node, address):
-        node["a"] = 1
-        with pytest.raises(ReplidictError, match="connect needs feature level 4, and its cluster has level 3"):
-            connect(address, timeout=3.0)
+def test_connect_needs_the_oldest_feature_level(tmp_path, monkeypatch):
+    """`connect` fails with an error that names both levels while the cluster is below the level of 1.3.3."""
+    monkeypatch.setattr("replidict.node.feature_level.FeatureLevel._highest_possible", lambda self: 5)
+    with (
+        single_node(tmp_path / "n") as (_, address),
+        pytest.raises(ReplidictError, match="connect needs feature level 7, and its cluster has level 5"),
+    ):
+        connect(address, timeout=3.0)
 
 
 @pytest.mark.slow

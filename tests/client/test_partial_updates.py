@@ -1,6 +1,5 @@
 """What a partial copy makes of its node's updates, on one connection and across several, in simulated time."""
 
-import dataclasses
 from contextlib import contextmanager, nullcontext
 from unittest.mock import Mock, patch
 
@@ -851,15 +850,3 @@ def test_the_last_writes_of_a_token_are_refused_only_if_that_is_certain(served, 
 
 
 # -- older nodes ------------------------------------------------------------------------------------------------------
-
-
-def test_the_log_is_ignored_until_the_feature_level_has_risen(served, process):
-    """A node of release 0.5.0 sends it at level 4. When that reports a higher level, the process reconnects once."""
-    copy = process.copy
-    report = process.link.last_status
-    copy.on_message(msg.Entries(copy.machine.applied_index + 1, [cmd.NO_OP]))
-    assert "copy= needs feature level 5" in str(copy.copy_timeout(1))
-    copy.on_message(replace(report, status=dataclasses.replace(report.status, feature_level=4)))
-    with served.without(process), pytest.raises(WireError, match="has risen"):
-        copy.on_message(replace(report, status=dataclasses.replace(report.status, feature_level=5)))
-    assert "feature level" not in str(copy.copy_timeout(1))

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from replidict.version import EARLIER_LEVELS, LEVEL, OLDEST
+from replidict.version import Release
 from tests.support.tar_files import extract
 
 COMMITS = {
@@ -32,14 +32,13 @@ COMMITS = {
     "1.3.0": "7c8aa6e7c979f776108cb61bf60685533b3a9660",
     "1.3.1": "c4a6bb821f0567ff902c1ef9c26dd7906c111017",
     "1.3.2": "d6776a35049db7f190c6f1678f6ad2d44fb92ed1",
+    "1.3.3": "09925b4a51ccdea8d63e6db51d9d2695b6f2d72e",
 }
-PEERS = [release for release, level in EARLIER_LEVELS.items() if level >= OLDEST.level]
+EARLIER_LEVELS = dict.fromkeys(COMMITS, 7) | {f"0.{level}.0": level for level in range(1, 7)}
+"""The highest feature level of each earlier release."""
+PEERS = [release for release, level in EARLIER_LEVELS.items() if not Release(level, release).is_too_old]
 """The releases that form a cluster with this one."""
-PEERS_BY_LEVEL = [*{EARLIER_LEVELS[release]: release for release in PEERS}.values()]
-"""Of those, the latest with each feature level, for the long tests of levels and file formats."""
 PREVIOUS = PEERS[-1]
-LOWER = [release for release in PEERS if EARLIER_LEVELS[release] < LEVEL][-1]
-"""The latest release with a lower feature level than this one."""
 ROOT = Path(__file__).parents[2]
 PARTS = ["replidict", "tests", "docs", "README.md"]
 FOLDER = ROOT / ".venv" / "releases"

@@ -7,8 +7,9 @@ import sys
 import pytest
 
 from replidict import Archive, Options, ReplicatedDict
-from replidict.version import EARLIER_LEVELS, OLDEST
+from replidict.version import OLDEST
 from tests.compat import old_release
+from tests.compat.old_release import EARLIER_LEVELS
 
 HELD = Options(max_feature_level=OLDEST.level)
 

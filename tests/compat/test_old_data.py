@@ -25,8 +25,9 @@ from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect
 from replidict.storage.recovery import survivors
 from replidict.transport import unix
-from replidict.version import EARLIER_LEVELS, LEVEL, OLDEST
+from replidict.version import LEVEL, OLDEST
 from tests.compat.data import make
+from tests.compat.old_release import EARLIER_LEVELS
 from tests.support.clusters import cluster, free_addresses, wait_until
 from tests.support.command import run
 from tests.support.tar_files import extract

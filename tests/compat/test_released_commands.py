@@ -14,7 +14,8 @@ import msgspec
 import pytest
 
 from replidict.fsm import commands as cmd
-from replidict.version import EARLIER_LEVELS, LEVEL
+from replidict.version import LEVEL
+from tests.compat.old_release import EARLIER_LEVELS
 
 RELEASED = {
     1: """

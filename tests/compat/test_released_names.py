@@ -21,8 +21,8 @@ import pytest
 
 import replidict
 from replidict.cli.main import main
-from replidict.version import EARLIER_LEVELS
 from tests.compat import old_release
+from tests.compat.old_release import EARLIER_LEVELS
 from tests.compat.released_names import listed
 
 DATA = Path(__file__).parent / "data"

@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given, settings
 
 from replidict import ReplicatedDict
-from replidict.version import EARLIER_LEVELS
-from tests.compat.old_release import PEERS, PREVIOUS, ROOT, sources
+from tests.compat.old_release import EARLIER_LEVELS, PEERS, PREVIOUS, ROOT, sources
 from tests.support.random_logs import random_log, replayed_by
 from tests.support.replaying import lower_limits
 from tests.support.tiers import EFFORT

@@ -27,9 +27,9 @@ from replidict.fsm import commands as cmd
 from replidict.node.feature_level import PROGRAMS_WAIT
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.recovery import survivors
-from replidict.version import EARLIER_LEVELS, LEVEL, OLDEST, __version__
+from replidict.version import LEVEL, OLDEST, __version__
 from tests.compat import old_release
-from tests.compat.old_release import LOWER, PREVIOUS
+from tests.compat.old_release import EARLIER_LEVELS, LOWER, PREVIOUS
 from tests.support.clusters import wait_until
 from tests.support.internals import copy_of
 from tests.support.processes import ROOT, Process, Refused, equal_copies, leader, own_addresses, start_all

@@ -49,7 +49,7 @@ from replidict.local_copy.reads import Read
 from replidict.local_copy.statistics import Statistics
 from replidict.options import Options
 from replidict.runtime.threads import Latch
-from replidict.version import LEVEL
+from replidict.version import LEVEL, OLDEST
 from tests.support.state_machine import apply_next, batch
 from tests.support.storage import put
 
@@ -559,18 +559,15 @@ def test_a_late_copy_of_the_request_for_an_ended_session_is_ignored() -> None:
     assert outcomes(first, second) == [1, 2]
 
 
-@pytest.mark.parametrize(("level", "sessions"), [(cmd.CloseSession.level - 1, 2), (cmd.CloseSession.level, 1)])
-def test_a_second_session_is_closed_only_if_the_cluster_can(level: int, sessions: int) -> None:
-    """If the cluster's feature level is too low to close a second session, the process doesn't try. That write would
-    hold up all later ones.
-    """
-    p = Process()
-    p.level.current = level
-    write = p.count()
-    request = p.step()
-    p.commit(*request, *request)
+def test_no_write_is_sent_below_the_oldest_feature_level(p: Process) -> None:
+    """In a new cluster, or one with old data, even a plain write waits until the level has risen."""
+    p.level.current = OLDEST.level - 1
+    p.submit(put("key", 1))
     p.settle()
-    assert (outcomes(write), len(p.machine.sessions)) == ([1], sessions)
+    assert not p.content
+    p.level.current = OLDEST.level
+    p.settle()
+    assert list(p.content) == ["key"]
 
 
 def test_a_large_result_is_acknowledged_only_while_its_session_is_open(p: Process) -> None:
@@ -960,11 +957,12 @@ def test_a_token_gets_no_more_work_into_a_batch_than_its_node_accepts(p: Process
 
 
 @pytest.mark.parametrize("rises", [True, False])
-def test_a_write_waits_for_its_feature_level(p: Process, rises: bool) -> None:
+def test_a_write_waits_for_its_feature_level(p: Process, rises: bool, monkeypatch) -> None:
     """A write that needs a higher feature level waits for it, and holds up later writes but not earlier ones. It raises
     `NotCommitted` if the level won't rise soon.
     """
-    p.level.current = 1
+    monkeypatch.setattr(cmd.Increment, "level", LEVEL)
+    p.level.current = OLDEST.level
     p.submit(put("earlier", 1))
     write = p.count()
     p.submit(put("later", 1))
@@ -1043,9 +1041,10 @@ def test_a_token_may_use_all_the_work_of_a_batch(p: Process) -> None:
     assert len(p.step()) == 1
 
 
-def test_a_write_needs_the_highest_feature_level_of_its_parts(p: Process) -> None:
+def test_a_write_needs_the_highest_feature_level_of_its_parts(p: Process, monkeypatch) -> None:
     """A transaction is not sent if it contains a write that some member would not know."""
-    p.level.current = cmd.Transact.level
+    monkeypatch.setattr(cmd.FinishJob, "level", LEVEL)
+    p.level.current = OLDEST.level
     p.level.refusal = lambda needed: "a member has an older release"
     plain = p.submit(cmd.Transact([], []))
     p.settle()

@@ -169,10 +169,10 @@ WHEN_LEFT_OUT = """
         provisional=False
     copy_messages.Watched wanted=0
     copy_messages.Subscribe prefixes=[] leases=[] requests=[] resume=None
-    copy_messages.Attach cluster_id='' node_id='' applied=0 leases=[] in_use=True level=None term_id=None
+    copy_messages.Attach cluster_id='' node_id='' applied=0 leases=[] in_use=True level=1 term_id=None
         subscribe=None max_feature_level=None program=''
     copy_messages.Report queued_writes=0 needs_leader=False is_in_line=False
-    copy_messages.Connect level=None term_id=None subscribe=None program=''
+    copy_messages.Connect level=1 term_id=None subscribe=None program=''
     copy_messages.Convert fully_labelled=False
     copy_messages.Converted error=''
     copy_messages.Discovered error=''
@@ -194,7 +194,7 @@ WHEN_LEFT_OUT = """
     effects.Answer number=0 revision=0 rows=[] count=0 changed=None series=None position=0 job_counts={} holders=[]
         error=None tokens=[] quotas=[]
     handshake.Hello level=1 version_name='0.1.0' may_hold_lease=True process_id='' keeps_copy=False
-        last_index=4611686018427387903 encrypts=False token_id='' max_frame_bytes=2147483648 highest_level=0
+        last_index=4611686018427387903 encrypts=True token_id='' max_frame_bytes=2147483648 highest_level=0
         lineage=Lineage(origin=b'', members_index=0, level=0, roster={})
     peer_messages.RequestVote pre=False transfer=False
     peer_messages.AppendEntries round=0 echo=0.0 age=inf clock=0 digest=None agreed=None disk_full=False

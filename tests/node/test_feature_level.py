@@ -116,7 +116,7 @@ def test_an_old_program_that_has_not_used_its_dict_holds_the_level(
     with open_member(tmp_path, addresses, 0) as first, open_member(tmp_path, addresses, 1), ExitStack() as program:
         let_attach(first)
         old = program.enter_context(unix.call(runner_of(first).path))
-        unix.ask(old, encode(Attach(VERSION, OLDEST.version, os.getpid(), in_use=False)), 60)
+        unix.ask(old, encode(Attach(VERSION, OLDEST.version, os.getpid(), in_use=False, level=OLDEST.level)), 60)
         with open_member(tmp_path, addresses, 2) as last:
             wait_until(
                 lambda: explanation in str(last.status().level_waits_for) and explanation in caplog.text, "all know why"
@@ -150,8 +150,8 @@ def test_one_founder_with_a_limit_keeps_the_level_down(tmp_path: Path, monkeypat
 def test_a_limit_that_can_not_be_kept_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """A `max_feature_level` below that of the oldest supported release is refused. If the cluster's level is already
     higher than the option, the node logs a warning."""
-    with pytest.raises(ValueError, match=f"max_feature_level=4.*at least {OLDEST.level}"):
-        Options(max_feature_level=4)
+    with pytest.raises(ValueError, match=f"max_feature_level=6.*at least {OLDEST.level}"):
+        Options(max_feature_level=6)
     ReplicatedDict(tmp_path).close()
     with ReplicatedDict(tmp_path, options=Options(max_feature_level=OLDEST.level)):
         wait_until(lambda: f"max_feature_level={OLDEST.level} has no effect" in caplog.text, "the node has warned")
@@ -186,7 +186,9 @@ def test_the_first_release_is_refused_in_words_that_it_reads() -> None:
     called.receive(frame(encode(HelloOfTheFirst(*fields))))
     tag, code, text = msgspec.msgpack.decode(called.take()[4:])
     assert (tag, code) == (3, "version")
-    assert text == f"{LOW} runs replidict 0.1.0, and {HIGH} {THIS.version}, which talks to 0.5.0 and later: upgrade it"
+    assert text == (
+        f"{LOW} runs replidict 0.1.0, and replidict {THIS.version} works only with 1.3.3 and later: upgrade it"
+    )
 
 
 @pytest.mark.parametrize("mode", MODES)

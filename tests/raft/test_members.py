@@ -8,7 +8,7 @@ import pytest
 
 from replidict.fsm import commands as cmd
 from replidict.fsm.autopilot_state import AutopilotState, Forgotten
-from replidict.messages.member_names import MOVING_LEVEL, with_id
+from replidict.messages.member_names import with_id
 from replidict.messages.peer_messages import (
     AddMember,
     AppendEntries,
@@ -487,22 +487,20 @@ FORGOTTEN = AutopilotState(3, forgotten=[Forgotten("f:1", "id-f", False), Forgot
 
 
 @pytest.mark.parametrize(
-    ("level", "change", "node_id", "forgotten"),
+    ("change", "node_id", "forgotten"),
     [
-        (MOVING_LEVEL, AddMember("f:1", True), "id-f", ["g:1"]),
-        (MOVING_LEVEL, AddMember("x:1", True), None, ["f:1", "g:1"]),
-        (MOVING_LEVEL, AddMember("x:1", True, "id-f", 3), "id-f", ["g:1"]),
-        (MOVING_LEVEL, AddMember("f:1", True, "id-x", 3), "id-x", ["f:1#id-f", "g:1"]),
-        (MOVING_LEVEL - 1, AddMember("f:1", True, "id-x", 3), "id-x", ["g:1"]),
+        (AddMember("f:1", True), "id-f", ["g:1"]),
+        (AddMember("x:1", True), None, ["f:1", "g:1"]),
+        (AddMember("x:1", True, "id-f", 3), "id-f", ["g:1"]),
+        (AddMember("f:1", True, "id-x", 3), "id-x", ["f:1#id-f", "g:1"]),
     ],
 )
 def test_a_newcomer_shares_no_name_or_id_with_a_forgotten_member(
-    level: int, change: AddMember, node_id: str | None, forgotten: list[str]
+    change: AddMember, node_id: str | None, forgotten: list[str]
 ) -> None:
     """A member that was removed for silence (a forgotten one) keeps its id if it is added again. If another node takes
-    its name, it is renamed so that it can still come back, provided that the feature level allows such names."""
+    its name, it is renamed so that it can still come back."""
     with a_leader() as a:
-        a.state.store.file.format.upgrade_to(level)
         configure(a, autopilot=FORGOTTEN)  # f:1 and g:1 are forgotten, with the ids id-f and id-g
         ask(a, change)
         members = a.state.members

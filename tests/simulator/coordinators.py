@@ -94,7 +94,7 @@ class Coordinator:
         key = f"ttl {self._machine.name} {self._machine.incarnation} {self._count}"
         ttl = self._rng.choice(TTLS)
         lease = self._lease
-        is_dated = node.keeps_wall_deadlines and self._count % 2 == 0
+        is_dated = self._count % 2 == 0
         now_ms = milliseconds(self._loop.now)
         expiring: cmd.Operation
         if lease is not None and lease.granted and self._rng.random() < 0.3:

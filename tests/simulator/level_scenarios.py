@@ -125,7 +125,7 @@ def _wait(cluster: Cluster, seconds: float) -> None:
     cluster.loop.run_until(cluster.loop.now + seconds)
 
 
-def _old_program(listeners: Listeners, machine: Machine, version: str = OLDEST.version) -> SimulatedEnd:
+def _old_program(listeners: Listeners, machine: Machine) -> SimulatedEnd:
     """Connect a program of an earlier release, which must never be sent away."""
 
     def on_message(body: bytearray) -> None:
@@ -138,7 +138,7 @@ def _old_program(listeners: Listeners, machine: Machine, version: str = OLDEST.v
     end.listen(on_message, lambda: None)
     listeners.connect(end, machine.address, rng)
     until(listeners.world, end.is_open, "the handshake is over")
-    end.send(msg.encode(msg.Connect(msg.VERSION, version, "", 0, False, 0.0)))
+    end.send(msg.encode(msg.Connect(msg.VERSION, OLDEST.version, "", 0, False, 0.0, OLDEST.level)))
     return end
 
 
@@ -151,8 +151,7 @@ def _rises_without(cluster: Cluster, program: SimulatedEnd) -> None:
 
 
 def an_old_program_stays(cluster: Cluster) -> None:
-    """The level waits for a program that a follower serves, and every member says so. It then rises as far as the
-    remaining programs allow."""
+    """The level waits for a program that a follower serves, and every member says so."""
     listeners = Listeners(cluster)
     _, second, third = _about_to_rise(cluster)
     _wait(cluster, 1)
@@ -163,10 +162,7 @@ def an_old_program_stays(cluster: Cluster) -> None:
         assert machine.node is not None
         if f"{second.address} serves programs" not in (said := str(machine.node.status().level_waits_for)):
             raise Violation("levels", f"{machine.address} says that the level waits for {said}")
-    newer = _old_program(listeners, second, "0.6.0")
-    program.close()
-    until(cluster, lambda: second.node.machine.level == 6, "raised to 6", PROGRAMS_WAIT + 1)
-    _rises_without(cluster, newer)
+    _rises_without(cluster, program)
 
 
 def an_old_program_is_between_two_nodes(cluster: Cluster) -> None:

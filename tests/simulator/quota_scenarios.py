@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from random import Random
+from unittest import mock
 
 from replidict.fsm import commands as cmd
 from replidict.fsm.size import eviction
+from replidict.local_copy import proposals
 from replidict.local_copy.proposals import Write
+from replidict.node.feature_level import FeatureLevel
 from replidict.storage.state import state_table
 from replidict.testing.simulator.loop import Violation
 from replidict.version import THIS, Release
@@ -86,10 +90,12 @@ def all_members_restart_while_a_quota_is_draining(cluster: Cluster) -> None:
 
 def the_level_rises_while_keys_are_evicted(cluster: Cluster) -> None:
     """Keys with long ids, which level 6 kept, are then evicted by all members, whether or not they restart."""
-    with limits.patched_limits([(state_table, "GATHER_ENTRIES", 2)]):
+    with limits.patched_limits([(state_table, "GATHER_ENTRIES", 2)]), ExitStack() as at_level_6:
         random = Random(1)
         last = next(iter(cluster.machines.values()))
-        last.release = Release(6, "0.6.0")
+        # Write a log as an old release did, at level 6.
+        at_level_6.enter_context(mock.patch.object(FeatureLevel, "_highest_possible", return_value=6))
+        at_level_6.enter_context(mock.patch.object(proposals, "OLDEST", Release(6, "0.6.0")))
         cluster.start()
         _set_quota(cluster, "c/", 6000)
         _churn(cluster, random, 5, first_id=1230456789012345678)
@@ -98,7 +104,7 @@ def the_level_rises_while_keys_are_evicted(cluster: Cluster) -> None:
         if not with_ids or not with_ids <= last.node.machine.items.keys():
             raise Violation("scenario", "level 6 has not kept the keys with long ids")
         last.crash()
-        last.release = THIS
+        at_level_6.close()
         last.start()
         until(cluster, lambda: last.node.machine.level == THIS.level, "the level has risen")
         for number in range(10):  # so that its state table has the new level

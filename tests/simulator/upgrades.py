@@ -20,15 +20,12 @@ from unittest import mock
 from replidict.fsm import commands as cmd
 from replidict.storage.schema import level_of
 from replidict.testing.simulator.machine import Machine
-from replidict.version import EARLIER_LEVELS, LEVEL, OLDEST, THIS, Release
+from replidict.version import LEVEL, OLDEST, THIS, Release
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.disk import disk_of
 
 ADDED = cmd.SetDefault
 """The operation that counts as new in the current level (rule 4)."""
-
-
-OLDER = [Release(level, version) for version, level in EARLIER_LEVELS.items() if OLDEST.level <= level < LEVEL]
 
 
 def _can_read(release: Release, machine: Machine) -> bool:
@@ -58,7 +55,7 @@ class Upgrades:
         """Draw the first release of each machine. Must be called before the machines are started."""
         if self.mixed:
             for machine in self._cluster.machines.values():
-                machine.release = self._rng.choice((*OLDER, THIS))
+                machine.release = self._rng.choice((OLDEST, THIS))
             self._cluster.on_machine.append(self._new_machine)
             self._next()
 
@@ -77,8 +74,8 @@ class Upgrades:
             self._install(machine)
         elif self._rng.random() < self._downgrades and not machine.paused:
             machine.close()
-            if readers := [release for release in OLDER if _can_read(release, machine)]:
-                machine.release = readers[0]
+            if _can_read(OLDEST, machine):
+                machine.release = OLDEST
                 self._cluster.trace.note("upgrades", "downgrade", machine.address)
             if not (machine.removed or machine.diskless):
                 machine.start()

@@ -43,7 +43,7 @@ def node(tmp_path, monkeypatch):
     monkeypatch.setattr(database, "presize", lambda *_, **__: None)  # it would take longer than everything else
     monkeypatch.setattr(journal, "LARGE_KEYS", 1)
     monkeypatch.setattr(journal, "DUE_SHARE", 100)
-    node = raise_feature_level(Rig(tmp_path / "node"), journal.JOURNAL_LEVEL)
+    node = raise_feature_level(Rig(tmp_path / "node"), 7)
     write(node, *(expiring(key, "old", 1000) for key in "abcd"), put("large", LARGE))
     for key in "abc":
         write(node, expiring(key, "in the journal", 2000))

@@ -330,8 +330,8 @@ def test_a_synced_log_is_checked_whatever_the_next_durability(tmp_path):
 
 
 def test_the_size_is_recorded_only_while_it_holds(tmp_path):
-    """The high-water mark records the size of the write-ahead log only from feature level 7, which older releases can't
-    open. The record is cleared whenever the log is removed: by closing, or by garbage collection.
+    """The high-water mark records the size of the write-ahead log. The record is cleared whenever the log is
+    removed: by closing, or by garbage collection.
     """
 
     def recorded(path):
@@ -339,9 +339,7 @@ def test_the_size_is_recorded_only_while_it_holds(tmp_path):
         return mark is not None and mark.wal_bytes > 0
 
     with open_rig(tmp_path / "n") as node:
-        raise_feature_level(node, 6).put("k", 1)
-        assert not recorded(tmp_path / "n")
-        raise_feature_level(node, 7)
+        node.put("k", 1)
         killed = copy_node_files(tmp_path / "n", tmp_path / "killed")
     assert recorded(killed) and not recorded(tmp_path / "n")
     connect(killed / FILE_NAME, "process").close()

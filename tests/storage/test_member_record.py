@@ -11,11 +11,10 @@ import pytest
 from replidict.fsm import commands as cmd
 from replidict.fsm.autopilot_state import AutopilotState
 from replidict.messages.discovery_messages import Promises
-from replidict.messages.member_names import MOVING_LEVEL
 from replidict.messages.peer_messages import Acknowledged, Entry
 from replidict.storage.directory import Directory, InitialState, without_cluster
-from replidict.storage.schema import Identity, Members, Recovered, level_of
-from tests.support.storage import Rig, crash_and_reopen, format_of, open_rig, raise_feature_level
+from replidict.storage.schema import Identity, Members, Recovered
+from tests.support.storage import Rig, crash_and_reopen, open_rig
 
 IDS = {"a": "id of a", "b": "id of b", "c": "id of c"}
 DISCOVER = AutopilotState(3)
@@ -122,34 +121,14 @@ def test_a_member_may_move_only_if_its_peers_would_recognize_it(
         assert node.store.member.may_move is may_move
 
 
-@pytest.mark.parametrize(
-    ("joined_at", "has_met_older", "may_move"),
-    [(0, False, True), (2, False, True), (1, False, False), (0, True, False)],
-)
-def test_at_a_low_feature_level_only_a_new_member_may_move(
-    tmp_path: Path, joined_at: int, has_met_older: bool, may_move: bool
-) -> None:
-    """Below `MOVING_LEVEL`, a member may not move once its log has the entry that admitted it, or if it has met an
-    older release. From that level on, it may."""
-    with closing(node_a(tmp_path, member_of(Members(joined_at, ["a", "b"], [], IDS, autopilot=DISCOVER)))) as node:
-        member = node.store.member
-        member._set_pins(met_older=has_met_older)
-        raise_feature_level(node, MOVING_LEVEL - 1)
-        assert member.may_move is may_move
-        raise_feature_level(node, MOVING_LEVEL)
-        assert member.may_move
-
-
 @pytest.mark.parametrize("is_member", [False, True])
 def test_a_move_survives_a_crash(tmp_path: Path, is_member: bool) -> None:
-    """A new address is stored at once. Older releases then refuse the file of a member, but not that of a node which
-    has no cluster yet."""
+    """A new address is stored at once."""
     node = node_a(tmp_path, member_of(Members(0, ["a"], [], IDS)) if is_member else NEWCOMER)
     assert node.store.member.may_move
     node.store.member.move("elsewhere")
     assert node.store.member.identity.address == "elsewhere"
     assert_survives_a_crash(node)
-    assert (level_of(format_of(node.file)) >= MOVING_LEVEL) is is_member
 
 
 def test_promises_survive_a_crash(tmp_path: Path) -> None:

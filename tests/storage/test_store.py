@@ -68,7 +68,8 @@ def test_one_transaction_covers_everything_gathered(tmp_path: Path) -> None:
     node.store.commit()  # nothing to write
     executed = node.wrapped.statements
     assert executed.count("BEGIN IMMEDIATE") == executed.count("COMMIT") == 1
-    assert (executed[0], executed[-1]) == ("BEGIN IMMEDIATE", "COMMIT")
+    writes = [statement for statement in executed if not statement.startswith("SELECT")]
+    assert (writes[0], writes[-1]) == ("BEGIN IMMEDIATE", "COMMIT")
     assert node.log.durable_index == cut + 499
     with crash_and_reopen(node) as restarted:
         assert (restarted.log.last_index, restarted.log.last_term) == (cut + 499, 2)

@@ -16,7 +16,8 @@ import psutil
 
 from replidict import ReplicatedDict
 from replidict.api.internals import let_attach
-from replidict.storage.directory import Directory, InUseError
+from replidict.errors import InUseError
+from replidict.storage.directory import Directory
 from replidict.transport import unix
 from tests.support.clusters import QUICK, Dict, wait_until
 from tests.support.processes import command_lines, state_of

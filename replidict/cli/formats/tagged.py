@@ -112,7 +112,7 @@ def to_tagged(value: Any) -> Any:
 def _tagged_scalar(value: Any) -> dict[str, str]:
     """Tag a value as text if that can be read back exactly, and otherwise as MessagePack (rule 3)."""
     name = type(value).__name__
-    if name in _READERS and not getattr(value, "fold", 0):  # release 0.3.0 would misread such a time as text
+    if name in _READERS:
         text = _text_of(value)
         with suppress(ValueError, OverflowError):
             if encode(_READERS[name](text)) == encode(value):

@@ -32,7 +32,6 @@ from replidict.security import Security
 from replidict.status import Status
 from replidict.storage.atomic_files import write_atomically
 from replidict.storage.directory import SUPERSEDED
-from replidict.storage.schema import old_clusters
 from replidict.transport.timeouts import Timeouts
 
 PAUSE = 0.1  # between two questions to a rival, in seconds
@@ -55,7 +54,6 @@ class RivalCheck:
         self._identity = node.store.member.identity
         self._id_and_address = self._identity.node_id, self._identity.address  # copies of a directory share the id
         self._origin = node.engine.lineage().origin
-        self._old_clusters = old_clusters(node.store.member.recovered)
         self._wait = min(Timeouts.of(state.options).handshake, timeout / 3)
         self._lookup: Call[None] | None = None
         self._addresses = frozenset[str]()  # of the other nodes
@@ -105,14 +103,9 @@ class RivalCheck:
         ):
             if (client.node_id, client.node_address) == self._id_and_address:
                 self._is_listed = True  # under another name
-            elif self._has_this_dict(client):
+            elif client.origin == self._origin:
                 return client.request(GetStatusRequest).status
         return None
-
-    def _has_this_dict(self, client: Client) -> bool:
-        if not client.origin:  # releases before 0.8.0 don't send it
-            return client.cluster_id in self._old_clusters
-        return client.origin == self._origin
 
     def _is_rival(self, status: Status) -> bool:
         accepts_writes = status.leader is not None or not status.peers

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 
 from replidict.calls.arguments import network_of
+from replidict.errors import InUseError
 from replidict.fsm.values.codec import Codec
 from replidict.messages import copy_messages as msg
 from replidict.node.cluster.joining import Joiner, joiner
@@ -24,7 +25,7 @@ from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.threads import clock
 from replidict.security import TLS, Security
 from replidict.signals import ignoring
-from replidict.storage.directory import Directory, InUseError, absolute
+from replidict.storage.directory import Directory, absolute
 from replidict.storage.directory_lock import LoadWatch, is_provisional
 from replidict.transport import loopback, unix
 from replidict.transport.framing import frame

@@ -24,9 +24,6 @@ from replidict.storage.damage import file_advice
 from replidict.storage.database import UNSYNCED
 from replidict.storage.directory import MEMBER as MEMBER
 
-REPAIR_LEVEL = 7
-"""The feature level from which a member can repair itself."""
-
 REPAIR = "repair"
 DAMAGED = "damaged"
 

@@ -8,7 +8,6 @@ from replidict.errors import StorageError
 from replidict.node.repair.files import (
     MEMBER,
     REPAIR,
-    REPAIR_LEVEL,
     MemberFacts,
     RepairRecord,
     read_record,
@@ -57,8 +56,7 @@ class MemberFile:
             # A repair needs this node's own id and a peer to ask, so remove a file that can't provide both.
             if stored_record is not None and (stored_record.node_id != identity.node_id or not peers):
                 remove(self._path)
-            can_be_repaired = bool(peers) and engine.machine.level >= REPAIR_LEVEL
-            if can_be_repaired and stored_record != record:
+            if peers and stored_record != record:
                 write_record(self._path, record)
         except FilesLostError:
             pass  # the directory may be another node's now, and this node is about to notice

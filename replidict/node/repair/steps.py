@@ -8,7 +8,7 @@ Rules:
 
 1. No file changes until a leader has approved, and there is room for another copy of the dict.
 2. The repair is on disk before a file is moved. So the next start continues it, and never takes the directory for that
-   of a founder. The note `joining` does the same for earlier releases.
+   of a founder. The note `joining` ensures that even if the record of the repair is damaged.
 3. The node asks to be replaced only after its files were moved, so the old node can't run again.
 4. The successor has a new id, because it lacks the votes and entries of the old node. For the same reason, the repair
    is closed before the successor first runs: if the successor loses its database as well, it must not join again with
@@ -29,7 +29,6 @@ from replidict.node.repair.files import (
     MEMBER,
     NODE_FILES,
     REPAIR,
-    REPAIR_LEVEL,
     MemberFacts,
     RepairRecord,
     read_record,
@@ -77,7 +76,7 @@ class Repair:
         if old_node is None:
             raise RepairRefusedError(
                 f"the file `{MEMBER}` with its identity is missing or damaged. A node has that file only if its "
-                f"cluster has other members and feature level {REPAIR_LEVEL}"
+                "cluster has other members"
             )
         try:
             mark = read_mark(directory)

@@ -49,7 +49,7 @@ from replidict.text import printable
 from replidict.transport import loopback, unix
 from replidict.transport.framing import WireError
 from replidict.transport.sockets import ACCEPT_PAUSE, OUT_OF_DESCRIPTORS
-from replidict.version import LEVEL, OLDEST, release_of
+from replidict.version import LEVEL, OLDEST, Release, release_too_old
 
 logger = Logger(__name__)
 
@@ -248,9 +248,9 @@ class AttachedProcesses(CopyFeed[_Process]):
         """Accept or refuse a process. If it is already using the dict, begin to send it changes."""
         node = self._node
         identity = node.store.member.identity
-        process.release = release_of(message.level, message.release)
+        process.release = Release(message.level, printable(message.release))
         process.program = printable(message.program)
-        process.max_level = message.max_feature_level or LEVEL
+        process.max_level = max(message.max_feature_level or LEVEL, OLDEST.level)  # `OLDEST` allows lower values
         if (refusal := self._refusal(process, message)) is not None:
             self._send(process, refusal)
             return
@@ -295,7 +295,11 @@ class AttachedProcesses(CopyFeed[_Process]):
                 f"the process that runs the node {identity.address} has another release of replidict than this one, "
                 f"{message.release}, and the two do not understand each other: restart both with the same release"
             )
-        if process.release.level < max(node.machine.level, OLDEST.level):
+        if process.release.is_too_old:
+            why = release_too_old(f"the program with the process id {message.pid}", process.release)
+            node.engine.state.warn("an old program", f"refused to share {self._directory}: {why}")
+            return msg.AttachRefused(why)
+        if process.release.level < node.machine.level:
             return msg.AttachRefused(too_old(process.release))
         is_same_node = message.node_id in ("", identity.node_id, node.last_repair.old_id)
         # The cluster id is empty if the process attached before the node became a member.
@@ -385,8 +389,8 @@ class AttachedProcesses(CopyFeed[_Process]):
         super()._announce(report, processes)
         attached_processes = [each for each in self._processes.values() if each.attached]
         if self._node_process is not None and attached_processes:
-            # Programs written for 0.2.0 run once-per-machine work in the process whose `sharing` is "host". So report
-            # "host" to exactly one process: the one that attached first.
+            # A program may run once-per-machine work in the process whose `sharing` is "host". So report "host" to
+            # exactly one process: the one that attached first.
             host = min(attached_processes, key=attrgetter("attached"))
             if host.status is self._status:
                 host.status = msg.encode(replace_in(report, status=replace(report.status, sharing="host")))

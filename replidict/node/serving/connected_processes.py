@@ -44,8 +44,7 @@ from replidict.runtime.operating_system import descriptor_limit
 from replidict.status import without_digest
 from replidict.text import printable
 from replidict.transport.framing import FrameConnection, WireError
-from replidict.transport.process_connections import CONNECT_LEVEL
-from replidict.version import LEVEL, release_of
+from replidict.version import LEVEL, OLDEST, Release
 
 logger = Logger(__name__)
 
@@ -95,8 +94,8 @@ class _RemoteProcess(Subscriber):
 
 
 def cluster_identity(node: RaftNode) -> str:
-    """Return a str that differs between any two clusters that have reached `CONNECT_LEVEL`. `restore` and `recover`
-    change its first part, and wiping the cluster and creating it again changes the second."""
+    """Return a str that differs between any two clusters that serve connected processes. `restore` and
+    `recover` change its first part, and wiping the cluster and creating it again changes the second."""
     return f"{node.store.member.identity.cluster_id} {node.machine.system_rows.get('identity', b'').decode()}"
 
 
@@ -182,7 +181,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
 
     def _connect(self, process: _RemoteProcess, message: msg.Connect) -> None:
         """Accept or refuse a process that has introduced itself. If it is accepted, begin to send it changes."""
-        process.release = release_of(message.level, message.release)
+        process.release = Release(message.level, printable(message.release))
         process.program = printable(message.program)
         if (refusal := self._refusal(process, message)) is not None:
             if not process.connection.full:
@@ -213,10 +212,10 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         if node.loaded_at is None:
             why = f"it is a new member, and has not received the cluster's data yet: check {node.needed}"
             return msg.AttachRefused(why, try_again=True)
-        if node.machine.level < CONNECT_LEVEL:
+        if node.machine.level < OLDEST.level:
             why = (
-                f"connect needs feature level {CONNECT_LEVEL}, and its cluster has level {node.machine.level}, because "
-                f"{node.feature_level.obstacle(CONNECT_LEVEL)}"
+                f"connect needs feature level {OLDEST.level}, and its cluster has level {node.machine.level}, because "
+                f"{node.feature_level.obstacle(OLDEST.level)}"
             )
             return msg.AttachRefused(why, try_again=True)
         if message.identity not in ("", cluster_identity(node)):

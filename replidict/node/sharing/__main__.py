@@ -4,7 +4,7 @@ Python runs this file as a script, also from a zip file. It can import only the 
 sent its `sys.path`. The standard streams are a socket to the program (see `node.sharing.launcher`).
 
 A running program starts this path even after its package was upgraded. So if this file moves, the wheel must keep one
-here that runs it, as `tools/shims` does for the path of 0.8.0.
+here that runs it.
 """
 
 import os

@@ -44,9 +44,6 @@ PAUSE = 0.02
 _SCRIPT = Path(__file__).parent
 """The folder with the `__main__.py` that the new interpreter runs."""
 
-_OLD_SCRIPT = Path(__file__).parents[2] / "server"
-"""Its place up to 0.8.0, for a program that keeps running while such a release is installed again."""
-
 SEND_TIMEOUT = 60.0
 """How long a program waits for a new node process to read its settings, in seconds."""
 
@@ -207,10 +204,8 @@ def node_command() -> list[str] | None:
         return None
     if (interpreter := _find_interpreter()) is None:
         return None
-    # An older release may have been installed while this program runs. It has the script in another place.
-    is_rolled_back = _OLD_SCRIPT.exists() and not (_SCRIPT / "__main__.py").exists()
     # -P and -S keep the script's folder and `site` out of the imports. The program sends its own path.
-    return [interpreter, "-PS", str(_OLD_SCRIPT if is_rolled_back else _SCRIPT)]
+    return [interpreter, "-PS", str(_SCRIPT)]
 
 
 def _find_interpreter() -> str | None:

@@ -43,7 +43,6 @@ from replidict.storage.archive.sources import BEGINNING, Contents, identity_in, 
 from replidict.storage.archive.stamps import Stamp, stamp_of
 from replidict.storage.archive.timeline import Stamped, ends_at, segments_around
 from replidict.text import brief, counted
-from replidict.version import OLDEST
 
 logger = Logger(__name__)
 
@@ -248,10 +247,10 @@ class Replay(StateMachine):
                 self._written_at = self.stamp.time
             is_write = cmd.changes_state(entry.command) and not cmd.is_tick(entry.command)
             # If no write has followed a rise of the level, the same data also exists at the old level, which the
-            # previous release can open. `before_rise` goes back there.
+            # previous release can open. `before_rise` goes back there. The first rise of a new cluster doesn't count.
             if has_new_revision or (is_write and self._limit == _NEVER):
                 self.rose_at = None
-            elif self.level > old_level >= OLDEST.level and self.rose_at is None:
+            elif self.level > old_level > 1 and self.rose_at is None:
                 self.rose_at = entry.index
         self.term = entry.term
 

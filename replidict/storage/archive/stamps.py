@@ -17,10 +17,6 @@ from typing import NamedTuple
 import msgspec
 
 from replidict.fsm import commands as cmd
-from replidict.storage.store import Store
-
-LEVEL = 5
-"""From this feature level on, every leader stamps its writes."""
 
 SET_BACK = 0.5
 """If the wall clock has lost this many seconds between two stamps, it was set back."""
@@ -66,9 +62,8 @@ def stamp_of(command: bytes) -> Stamp | None:
 class Stamper:
     """Stamps the first write of each second, and of each term. Only the leader's thread uses it."""
 
-    def __init__(self, store: Store, cluster_ms: Callable[[], int], wall_clock: Callable[[], float]) -> None:
+    def __init__(self, cluster_ms: Callable[[], int], wall_clock: Callable[[], float]) -> None:
         """`cluster_ms` returns the cluster's time."""
-        self._store = store
         self._cluster_ms = cluster_ms
         self._wall_clock = wall_clock
         self._term = 0  # the term of the last stamp
@@ -87,10 +82,6 @@ class Stamper:
         self._last_write_at = now
         is_same_second = previous <= now < self._second_began + 1
         if is_same_second and term == self._term:
-            return command
-        # Don't stamp while an older release may become the leader. The level alone doesn't tell, because a new
-        # cluster raises it only after its first write. Use the file's level, which rises before the state's.
-        if self._store.file.format.level < LEVEL and self._store.member.pins.met_older:
             return command
         cluster_ms = self._cluster_ms()
         unadjusted = 0.0

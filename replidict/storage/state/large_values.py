@@ -114,9 +114,8 @@ class LargeValues:
         """Move the large values of a log row's command to the table `large_value`, and return the row without them. The
         values are also added to `waiting`, so that the state table can refer to them later."""
         index, term, command, committed, crc = row
-        # A value's id consists of the entry's index and `ENTRY_BITS` bits for its number, which limits both. The first
-        # file format, which has no table `kept`, can't store values separately.
-        spans = list(_large(index, command)) if self._format.keeps and index <= LAST_ENTRY else []
+        # A value's id consists of the entry's index and `ENTRY_BITS` bits for its number, which limits both.
+        spans = list(_large(index, command)) if index <= LAST_ENTRY else []
         if not spans:
             return row
         self._format.add_large()  # creates the tables if necessary

@@ -11,8 +11,7 @@ from celery import chord, group
 from celery.exceptions import TaskRevokedError
 
 from replidict import DictFull
-from replidict.version import EARLIER_LEVELS
-from tests.compat.old_release import PREVIOUS, sources
+from tests.compat.old_release import EARLIER_LEVELS, PREVIOUS, sources
 from tests.contrib.celery.shop import TIMEOUT, shop_at
 from tests.support.clusters import wait_until
 from tests.support.serving import curl, free_ports

@@ -196,23 +196,6 @@ def test_a_node_stays_where_it_is_while_the_others_would_not_recognize_it(tmp_pa
 
 
 @pytest.mark.slow
-def test_a_node_that_joins_below_level_5_does_not_move(machines, monkeypatch):
-    """A node of a cluster at feature level 4 can't move to a new address. A move would make its directory unreadable
-    for release 0.4.0, to which the cluster may still be rolled back."""
-    # Keep the cluster at level 4, as if a program of release 0.4.0 were attached.
-    monkeypatch.setattr(FeatureLevel, "_reasons_for_holds", lambda self, level: ["a member serves programs of 0.4.0"])
-    monkeypatch.setattr(FeatureLevel, "_may_cut_off_programs", lambda self: True)
-    first, old, new = free_addresses(3)
-    how = {"voter_count": 1, "discover": [first]}
-    with ReplicatedDict(machines.root / "first", address=first, **how) as d:
-        d["key"] = "value"
-        with ReplicatedDict(machines.root / "second", address=old, **how) as second:
-            assert second.get("key", linearizable=True) == "value" and second.status().feature_level == 4
-        with pytest.raises(ValueError, match=f"can't move to {new} yet"):
-            ReplicatedDict(machines.root / "second", address=new, **how).close()
-
-
-@pytest.mark.slow
 def test_the_level_waits_for_members_at_their_present_addresses(machines, monkeypatch):
     """After two members have swapped addresses, `level_waits_for` names each member once, by its current address."""
     monkeypatch.setattr(FeatureLevel, "_own_hold", lambda self, level: "holds it")

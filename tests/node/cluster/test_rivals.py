@@ -22,7 +22,6 @@ from replidict import RemovedError, ReplicatedDict, ReplidictError
 from replidict.addresses import split_address
 from replidict.node.cluster.rivals import RivalCheck
 from replidict.storage.offline import inspect
-from replidict.version import OLDEST
 from tests.compat import old_release
 from tests.support import serving
 from tests.support.clusters import free_addresses, leader_of, node_of, wait_until
@@ -236,14 +235,14 @@ def test_serve_exits_with_the_status_that_prevents_restarts(twins):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("release", "command"), [(old_release.PREVIOUS, "restore"), (OLDEST.version, "recover")])
-def test_a_cluster_of_an_earlier_release_is_found(machines, release, command):
-    """The others need not be upgraded. The oldest release tells no origin, but a recovered node knows its cluster."""
+@pytest.mark.parametrize("command", ["restore", "recover"])
+def test_a_cluster_of_an_earlier_release_is_found(machines, command):
+    """The others need not be upgraded."""
     old = [Process(machines.path(number), machines.addresses[number], timeout=60) for number in (0, 1)]
     with ExitStack() as stack:
         for node in old:
             stack.callback(node.kill)
-            node.tree = old_release.sources(release)
+            node.tree = old_release.sources(old_release.PREVIOUS)
             node.discover(machines.addresses, voter_count=3)
         machines.start(2)
         start_all(old)

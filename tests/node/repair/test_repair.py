@@ -50,8 +50,7 @@ class Trio(ExitStack):
         self.first, self.second, last = map(self.open, range(3))
         last["key"] = VALUE
         wait_for_voters(last)
-        if self.arguments.get("options", Options()).max_feature_level is None:
-            wait_until((self.path / MEMBER).exists, "the member can repair itself")
+        wait_until((self.path / MEMBER).exists, "the member can repair itself")
         last.close()
         self.first.barrier()
         return self
@@ -348,15 +347,6 @@ def test_what_is_not_damage_is_not_repaired(trio):
     for note, error in ((DIVERGED, StorageError), (SUPERSEDED, RemovedError)):
         (trio.path / note).touch()
         trio.refuses("must not be opened again", error)
-
-
-@pytest.mark.slow
-def test_a_repair_needs_level_7(tmp_path):
-    """Below feature level 7, a damaged member is not repaired, because the cluster can still be rolled back
-    to 0.6.0."""
-    with Trio(tmp_path, options=Options(max_feature_level=6)) as trio:
-        damage_database(trio.path)
-        trio.refuses("feature level 7")
 
 
 @pytest.mark.slow

@@ -81,10 +81,12 @@ def test_no_query_of_a_token_falls_through(d, monkeypatch):
             token_answers.answer_for(access, copy_of(d), query)
 
 
-def test_an_operation_above_the_feature_level_does_not_reach_the_log(tmp_path):
+def test_an_operation_above_the_feature_level_does_not_reach_the_log(tmp_path, monkeypatch):
     """A member of an earlier release would stop at it. The rest of its batch is applied."""
     [address] = free_addresses(1)
-    options = dataclasses.replace(QUICK, max_feature_level=5)
+    options = dataclasses.replace(QUICK, max_feature_level=7)
+    for kind in (cmd.SetQuota, cmd.DatedPut):
+        monkeypatch.setattr(kind, "level", 8)
     put = cmd.Put(encode_key("own/a"), encode(1))
     too_new = [
         cmd.SetQuota("own/", 1, False),
@@ -95,7 +97,7 @@ def test_an_operation_above_the_feature_level_does_not_reach_the_log(tmp_path):
         holder_of(node, node.create_token("app", write="own/")) as holder,
     ):
         holder.connect(EVERYTHING).open_session()
-        refusal = "NotCommitted: the cluster has not reached feature level 6"
+        refusal = "NotCommitted: the cluster has not reached feature level 8"
         assert holder.write(*too_new, put) == [refusal, refusal, 1]
 
 

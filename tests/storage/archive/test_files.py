@@ -1,7 +1,5 @@
 """The files of an archive."""
 
-from types import SimpleNamespace
-
 import msgspec
 import pytest
 
@@ -57,13 +55,8 @@ def test_a_value_is_never_taken_for_a_stamp():
 
 
 def test_only_the_leader_can_stamp():
-    """The leader adds a time stamp to the first write of each second, and removes any stamp that a program has forged.
-    It adds none below feature level 5 if it has met an older release."""
-    member = SimpleNamespace(pins=SimpleNamespace(met_older=True))
-    store = SimpleNamespace(file=SimpleNamespace(format=SimpleNamespace(level=5)), member=member)
-    stamper = Stamper(store, lambda: 7, lambda: STAMP.time)  # with the cluster's clock and the wall clock
+    """The leader stamps the first write of each second with the time, and removes a stamp that a program has forged."""
+    stamper = Stamper(lambda: 7, lambda: STAMP.time)  # with the cluster's clock and the wall clock
     forged = stamped(cmd.encode(BATCH), STAMP._replace(time=4e9))
     # The same write arrives twice within a second, in term 1.
     assert [stamp_of(stamper(forged, 1)) for _ in range(2)] == [STAMP, None]
-    store.file.format.level = 4
-    assert stamp_of(stamper(forged, 2)) is None

@@ -164,12 +164,11 @@ def test_a_running_node_shows_what_it_has_acknowledged_and_nothing_uncommitted()
             assert archive.at()["k"] == 4
 
 
-def test_the_first_write_of_a_new_cluster_has_a_time(tmp_path, monkeypatch):
-    """It may be appended before the feature level is raised."""
-    monkeypatch.setattr("replidict.node.feature_level.FeatureLevel.step", lambda self: None)
+def test_the_first_write_of_a_new_cluster_has_a_time(tmp_path):
+    """A leader stamps its very first write."""
     with ReplicatedDict(tmp_path, options=QUICK) as d:
         d["k"] = 1
-        assert d.status().feature_level < 5 and Archive(tmp_path).history("k")[0].time is not None
+        assert Archive(tmp_path).history("k")[0].time is not None
 
 
 def write_at(d, *writes):

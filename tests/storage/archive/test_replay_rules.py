@@ -207,16 +207,16 @@ def test_a_state_from_before_an_upgrade_has_the_old_feature_level():
         assert all(state.items == latest.items for state in states)
         return [state.level for state in states]
 
-    log = Log(10, level=5)
-    log.add(cmd.RaiseLevel(6), cmd.RaiseLevel(7), cmd.Tick(5), cmd.NoOp())
-    assert levels() == [5, 5, 7]
+    log = Log(10, level=7)
+    log.add(cmd.RaiseLevel(8), cmd.Tick(5), cmd.NoOp())
+    assert levels() == [7, 7, 8]
     log.write(cmd.OpenLease(7, 1000), at=20)
-    assert levels() == [5, 7, 7]
+    assert levels() == [7, 8, 8]
     log.write(put("k", 0), at=30)
-    assert levels() == [7, 7, 7]
-    log = Log(10, level=4)  # too old to go back to
-    log.add(cmd.RaiseLevel(7))
-    assert levels() == [7, 7, 7]
+    assert levels() == [8, 8, 8]
+    log = Log(10, level=1)  # a new cluster
+    log.add(cmd.RaiseLevel(8))
+    assert levels() == [8, 8, 8]
 
 
 # -- times ------------------------------------------------------------------------------------------------------------
