@@ -30,18 +30,11 @@ from benchmarks.support.processes import ROOT, exit_on_signals
 
 DESCRIPTION = "Measure how fast replidict is. Without names, this runs `latency`, which takes under 30 seconds."
 
-RENAMED = {"raft": "hashicorp/raft", "stock": "PySyncObj", "hog": "busy"}
-"""The names that earlier releases had for compared systems and benchmarks."""
-
-
-def present_name(name: str) -> str:
-    return RENAMED.get(name, name)
-
 
 def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     names = [each.name for each in BENCHMARKS]
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=DESCRIPTION)
-    parser.add_argument("names", nargs="*", type=present_name, metavar="name", help=f"some of: {', '.join(names)}")
+    parser.add_argument("names", nargs="*", metavar="name", help=f"some of: {', '.join(names)}")
     parser.add_argument("--all", action="store_true", help="run the long suite, which takes about two hours")
     parser.add_argument("--list", action="store_true", help="say what each benchmark measures, and stop")
     parser.add_argument("--quick", action="store_true", help="a short smoke run, whose figures mean little")
@@ -63,9 +56,7 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         "--markdown", type=Path, metavar="FILE", help="write docs/reference/benchmarks.md with these figures"
     )
     parser.add_argument("--picture", type=Path, metavar="FILE", help="draw the writes (.svg or .png; needs matplotlib)")
-    parser.add_argument(
-        "--without", action="append", default=[], type=present_name, choices=PEERS, help="leave out a compared system"
-    )
+    parser.add_argument("--without", action="append", default=[], choices=PEERS, help="leave out a compared system")
     parser.add_argument("--directory", type=Path, help="where the nodes keep their files (default: a temporary one)")
     add_flags(parser)
     found = parser.parse_args(argv)

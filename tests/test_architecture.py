@@ -243,7 +243,7 @@ def test_only_support_knows_how_a_dict_is_put_together():
 
 def test_contrib_uses_only_public_names() -> None:
     """Adapters use public names, `errors` and `for_adapters`. They share helpers, but don't import each other."""
-    shared = "caching", "calls", "entries", "keys", "opened", "quota", "settings", "url_mistakes"
+    shared = "caching", "calls", "entries", "keys", "old_deadlines", "opened", "quota", "settings", "url_mistakes"
     helpers = {f"contrib.{name}" for name in shared}
     allowed = {"aio", "api.for_adapters", "errors", "runtime.paths", "runtime.systemd", "token_keys", *helpers}
     allowed |= {"signals", "text"}

@@ -6,6 +6,7 @@ import io
 import os
 import sqlite3
 import sys
+import time
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
@@ -121,6 +122,8 @@ class Checked:
         where = "WHERE numbered" if only_numbered else ""
         rows = self._db.execute(f"SELECT key, value, ttl, job, wall FROM entry {where} ORDER BY rowid")
         for key, value, ttl, encoded_job, wall_ms in rows:
+            if wall_ms:  # so that the dict removes the entry at its deadline
+                ttl = max(min(ttl, wall_ms / 1000 - time.time()), 0.001)
             job = encoded_job and msgspec.msgpack.decode(encoded_job, type=msg.JobDetails)
             yield msg.EncodedEntry(key, value, ttl, job, wall_ms)
 

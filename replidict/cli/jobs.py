@@ -124,7 +124,8 @@ def _jobs_of(client: Client, prefix: str, state: JobState | None) -> Iterator[tu
 
 
 def _schedules(client: Client, prefix: str) -> list[dict[str, str | None]]:
-    """Describe the schedules. Each record is read by itself, because one bad value ends an older node's list."""
+    """Describe the schedules. Each record is read by itself, because a listing can't tell a value that fails to
+    decode from the record of a custom codec."""
     records_prefix = records_of(prefix)
     parts = client.stream(msg.ListKeysRequest, records_prefix, after=None, limit=msg.PAGE_MAX, linearizable=False)
     keys = [key for part in parts for key in part.keys]

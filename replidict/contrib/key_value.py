@@ -33,8 +33,9 @@ from typing_extensions import override
 from replidict import EncodingError, ReplicatedDict
 from replidict.api.for_adapters import Lookup, may_write
 from replidict.contrib.calls import ErrorsWithoutKeys, guarded
-from replidict.contrib.entries import DEADLINES, EntriesRead, TimedEntries, ttl_of
+from replidict.contrib.entries import EntriesRead, TimedEntries, ttl_of
 from replidict.contrib.keys import DIGEST_LENGTH, fitted
+from replidict.contrib.old_deadlines import DEADLINES
 from replidict.contrib.opened import opener
 from replidict.contrib.settings import dict_and_settings, linearizable_of
 
@@ -179,15 +180,10 @@ class ReplidictStore(
         current = await entries.aread(dict_keys, linearizable=True)
         overdue = set(filter(current.is_overdue, dict_keys))
         # Delete overdue entries by their revisions, so that an entry that was stored since doesn't vanish uncounted.
-        revisions = {key: current.revision(key) for key in entries.with_deadline_keys(overdue)}
+        revisions = {key: current.revision(key) for key in overdue}
         deletions = [aio.delete(key, revision=revision) for key, revision in revisions.items() if revision]
         await asyncio.gather(*deletions)
-        dict_keys -= overdue
-        # Deadlines may be stored under second keys. Delete those with a separate command, so that they aren't counted.
-        _, removed = await asyncio.gather(
-            aio.delete_many(entries.second_keys_to_delete(dict_keys)), aio.delete_many(dict_keys)
-        )
-        return removed
+        return await aio.delete_many(dict_keys - overdue)
 
     # -- collections --------------------------------------------------------------------------------------------------
 
@@ -219,7 +215,7 @@ class ReplidictStore(
     async def _clear(self, prefix: str) -> None:
         """Remove the entries whose keys begin with `prefix`, and their deadlines."""
         aio = self._opener().aio
-        # From feature level 6 on, there are usually no second keys, and a token needs no right to them.
+        # Only old entries have second keys, so a token usually needs no right to them.
         second_keys = await Lookup(aio.sync, linearizable=False, timeout=None).ato_clear(DEADLINES + prefix)
         prefixes = [DEADLINES + prefix, prefix] if second_keys else [prefix]
 

@@ -9,46 +9,33 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from replidict import NotCommitted, OutcomeUnknown, Quota, ReplicatedDict
-from replidict.api.for_adapters import full_prefix, printable, supports_quotas, warn_of_quota_size
+from replidict.api.for_adapters import full_prefix, printable, warn_of_quota_size
 from replidict.contrib.entries import before_a_write
 from replidict.errors import MissingRight
 
 logger = logging.getLogger(__name__)
 
-_ensured: WeakValueDictionary[tuple[int, str, int, bool], ReplicatedDict[str, Any]] = WeakValueDictionary()
+_ensured: WeakValueDictionary[tuple[int, str, int], ReplicatedDict[str, Any]] = WeakValueDictionary()
 _warned: WeakValueDictionary[tuple[int, str], ReplicatedDict[str, Any]] = WeakValueDictionary()
 
 
-def ensure_quota(
-    d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, *, replace: bool = True, within: str | None = None
-) -> None:
+def ensure_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, *, replace: bool = True) -> None:
     """Give a prefix an evicting quota. With `replace=False`, any quota that the prefix already has is kept.
 
-    `within` is the adapter's option `prefix`, to which release 0.6.0 gave the quota. Such a quota gets a warning. It
-    is not removed, because an operator may have set it.
+    A token can't set a quota. If the quota is missing, this then logs one warning with the command that sets it.
 
-    A token can't set a quota, and neither can anybody below feature level 6. If the quota is missing, this then logs
-    one warning with the command that sets it.
-
-    Call this before each write. It asks the cluster only the first time, and again when the level has risen. It raises
-    `NotCommitted` if the cluster doesn't answer.
+    Call this before each write. It asks the cluster only the first time, and raises `NotCommitted` if the cluster
+    doesn't answer.
     """
-    if (id(d), prefix, max_bytes, supports_quotas(d)) in _ensured:
+    if (id(d), prefix, max_bytes) in _ensured:
         return
     with before_a_write():
-        d.barrier()  # a new process doesn't know the level yet
-        is_supported = supports_quotas(d)
-        quotas = {each.prefix: each for each in d.quotas()}
-    current_quota = quotas.get(prefix)
-    if within in quotas and quotas[within].evict:
-        _warn_of_wide_quota(d, within, prefix)
-    if not is_supported:
-        _warn_of_no_quota(d, prefix, max_bytes, "the cluster is below feature level 6. Finish the upgrade, and run")
-    elif current_quota is None or (replace and not _evicts_at(current_quota, max_bytes)):
+        current_quota = next((each for each in d.quotas() if each.prefix == prefix), None)
+    if current_quota is None or (replace and not _evicts_at(current_quota, max_bytes)):
         _set_quota(d, prefix, max_bytes, current_quota)
     else:
         warn_of_quota_size(d, prefix)
-    _ensured[id(d), prefix, max_bytes, is_supported] = d
+    _ensured[id(d), prefix, max_bytes] = d
 
 
 def _evicts_at(quota: Quota, max_bytes: int) -> bool:
@@ -61,8 +48,7 @@ def _set_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, current
         d.set_quota(prefix, max_bytes, evict=True)
     except MissingRight:
         if current_quota is None or not current_quota.evict:
-            why = "a token can't set one. Let it write that prefix, and run this with the cluster's secret"
-            _warn_of_no_quota(d, prefix, max_bytes, why)
+            _warn_of_no_quota(d, prefix, max_bytes)
         warn_of_quota_size(d, prefix)
     except OutcomeUnknown as error:
         raise NotCommitted("this write was not sent, because no majority confirmed its quota in time") from error
@@ -92,21 +78,14 @@ def _then_remove(d: ReplicatedDict[str, Any], quota_prefix: str) -> str:
     return f"The quota stays in the dict and keeps evicting, so once you have changed all processes, run: {command}"
 
 
-def _warn_of_wide_quota(d: ReplicatedDict[str, Any], wide_prefix: str, quota_prefix: str) -> None:
-    wide_prefix = full_prefix(d, wide_prefix)
-    quota_prefix = full_prefix(d, quota_prefix)
-    _warn_once(
-        d,
-        f"the quota of {wide_prefix!r} evicts any key with that prefix, but the cache only needs one for "
-        f"{quota_prefix!r}. If max_bytes of release 0.6.0 has set it, upgrade all programs, and run: "
-        f"{_command('remove', wide_prefix)}",
-    )
-
-
-def _warn_of_no_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, why: str) -> None:
+def _warn_of_no_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int) -> None:
     whole = full_prefix(d, prefix)
     command = _command("set", whole, str(max_bytes), "--evict")
-    _warn_once(d, f"the keys under {whole!r} have no evicting quota of their own, because {why}: {command}")
+    _warn_once(
+        d,
+        f"the keys under {whole!r} have no evicting quota of their own, because a token can't set one. Let it write "
+        f"that prefix, and run this with the cluster's secret: {command}",
+    )
 
 
 def _command(*words: str) -> str:

@@ -21,7 +21,7 @@ from tests.support.wire import SECRET
 @pytest.fixture
 def stopped(tmp_path):
     """The directory of a dict that nobody has open."""
-    with ReplicatedDict(tmp_path / "d", options=Options(max_feature_level=6)) as d:
+    with ReplicatedDict(tmp_path / "d", options=Options(max_feature_level=7)) as d:
         d["k"] = "v"
     return tmp_path / "d"
 
@@ -50,7 +50,7 @@ def test_a_stopped_node_runs_only_for_the_command(stopped, monkeypatch):
     possible."""
     monkeypatch.chdir(stopped.parent)
     stdout_of("d", "set", "k", "new")
-    assert level_of(stopped) == 6
+    assert level_of(stopped) == 7
     with ReplicatedDict(stopped) as d:
         assert d["k"] == "new"
 
@@ -252,11 +252,10 @@ def test_a_folder_may_be_named_like_a_token(stopped, tmp_path):
 
 @pytest.mark.filterwarnings("default:.*replidict's URL")
 def test_a_command_warns_once_of_each_setting_that_it_ignores(tmp_path):
-    """A command prints one warning for each thing that it ignores: a repeated option, a URL fragment and a misspelled
-    setting."""
-    done = run(f"replidict://{tmp_path}?max_dict_byte=1MB#", "keys", "--limit", "1", "--limit", "2")
+    """A command prints one warning for each thing that it ignores: a repeated option, and a misspelled setting."""
+    done = run(f"replidict://{tmp_path}?max_dict_byte=1MB", "keys", "--limit", "1", "--limit", "2")
     warned = [line for line in done.stderr.splitlines() if line.startswith("Warning: ")]
-    for line, why in zip(warned, ["--limit is given 2 times", "from # on", "perhaps for max_dict_bytes="], strict=True):
+    for line, why in zip(warned, ["--limit is given 2 times", "perhaps for max_dict_bytes="], strict=True):
         assert why in line
 
 

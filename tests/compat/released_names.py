@@ -20,13 +20,9 @@ from typing import Any
 
 import click
 
-COMMAND = "replidict.cli" if importlib.util.find_spec("replidict.cli") else "replidict.command"
 MODULES = ("replidict", "replidict.errors", "replidict.aio", "replidict.http", "replidict.testing", "replidict.contrib")
 ADAPTERS = ("django", "apscheduler", "cachelib", "limits", "key_value", "tooz", "prometheus", "celery", "patroni")
 """The modules of `replidict.contrib`."""
-
-MOVED_TO = {"replidict.errors": ("replidict.signals", "replidict.text")}
-"""Where some of the names that a module exports are defined."""
 
 GIVEN = {
     "Status", "Member", "LockInfo", "Change", "Event", "Entry", "Job", "Backup", "Held", "Lease", "Lock", "Semaphore",
@@ -58,7 +54,7 @@ def listed() -> Iterator[str]:
         for public in getattr(module, "__all__", None) or _own_names(module):
             if not inspect.ismodule(found := getattr(module, public)):
                 yield from _of(f"{name}.{public}", found)
-    main = importlib.import_module(f"{COMMAND}.main")
+    main = importlib.import_module("replidict.cli.main")
     yield from _of_command("$ replidict", main.main if isinstance(main.main, click.Command) else main.cli)
     yield from _of_http()
     yield from _of_constants()
@@ -66,11 +62,10 @@ def listed() -> Iterator[str]:
 
 
 def _own_names(module: Any) -> list[str]:
-    homes = module.__name__, *MOVED_TO.get(module.__name__, ())
     return [
         name
         for name, found in vars(module).items()
-        if not name.startswith("_") and getattr(found, "__module__", "") in homes
+        if not name.startswith("_") and getattr(found, "__module__", "") == module.__name__
     ]
 
 
@@ -172,7 +167,7 @@ def _of_constants() -> Iterator[str]:
     yield from (f"fixture {name}" for name in names_in("_replidict_pytest") if name.startswith("replidict_"))
     for name, (status, _) in names_in("replidict.http.problems").get("PROBLEMS", {}).items():
         yield f"problem {name} {status}"
-    for kind, status in names_in(f"{COMMAND}.output").get("_STATUS", ()):
+    for kind, status in names_in("replidict.cli.output").get("_STATUS", ()):
         yield f"exit {kind.__name__} {status}"
 
 

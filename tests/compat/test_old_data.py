@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import os
 import queue
 import sqlite3
 import sys
-import tarfile
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
@@ -28,11 +26,9 @@ from replidict.transport import unix
 from replidict.version import LEVEL, OLDEST
 from tests.compat.data import make
 from tests.compat.old_release import EARLIER_LEVELS
+from tests.compat.recordings import content_of, expected, unpacked
 from tests.support.clusters import cluster, free_addresses, wait_until
 from tests.support.command import run
-from tests.support.tar_files import extract
-
-DATA = Path(__file__).parent / "data"
 
 
 def since(first: str) -> list[str]:
@@ -41,25 +37,9 @@ def since(first: str) -> list[str]:
     return releases[releases.index(first) :]
 
 
-@pytest.fixture(params=["0.1.0", *since("0.3.0")])
+@pytest.fixture(params=EARLIER_LEVELS)
 def release(request: pytest.FixtureRequest) -> str:
     return request.param
-
-
-def expected(release: str, name: str) -> list[list[Any]]:
-    return json.loads((DATA / release / "expected.json").read_text())[name]
-
-
-def unpacked(release: str, name: str, into: Path) -> Path:
-    """Unpack something that a release wrote."""
-    with tarfile.open(DATA / release / f"{name}.tar.gz") as tar:
-        extract(tar, into)
-    return into / name
-
-
-def content_of(d: Any) -> list[list[Any]]:
-    """Return each key and value as its repr, with its revision."""
-    return [[repr(key), repr(value), d.versioned(key).revision] for key, value in d.items()]
 
 
 def content_after_opening(path: Path, **arguments: Any) -> list[list[Any]]:
@@ -118,8 +98,9 @@ def test_a_directory_that_only_short_scripts_share(tmp_path, monkeypatch, old_pr
                 if old_program:
                     # Attach by hand, as a program of the old release would. It stays until after the first run has
                     # ended.
+                    attach = msg.Attach(msg.VERSION, OLDEST.version, os.getpid(), in_use=False, level=OLDEST.level)
                     old = program.enter_context(unix.call(path))
-                    unix.ask(old, msg.encode(msg.Attach(msg.VERSION, OLDEST.version, os.getpid(), in_use=False)), 60)
+                    unix.ask(old, msg.encode(attach), 60)
         assert inspect(path).feature_level == OLDEST.level
 
     # The second run happens now.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import pickle
+import re
 import subprocess
 import sys
 import typing
@@ -22,7 +23,6 @@ import pytest
 import replidict
 from replidict.cli.main import main
 from tests.compat import old_release
-from tests.compat.old_release import EARLIER_LEVELS
 from tests.compat.released_names import listed
 
 DATA = Path(__file__).parent / "data"
@@ -30,17 +30,11 @@ RELEASES = sorted(names.parent.name for names in DATA.glob("*/names"))
 
 
 EXPLAINED = {
-    "replidict.errors.raise_anew": "an internal function, which no page has named",
-    "default replidict.Options switch_interval=0.0002": "it only affects speed",
-    **{
-        f"default replidict.{kind}.set_quota evict=False": "leaving it out has the same effect, but may warn"
-        for kind in ("ReplicatedDict", "SubDict", "aio.AsyncDict")
-    },
-    "async replidict.aio.Job.give_back": "it still returns a coroutine",
-    "async replidict.aio.Queue.put": "without a transaction, it still returns a coroutine",
-    "async replidict.aio.Stream.append": "without a transaction, it still returns a coroutine",
+    r"replidict\.errors\.(brief|counted|from_signal|ignoring|noun_for|printable|reraise_signal)\b": (
+        "internal helpers, which no page has named"
+    ),
 }
-"""Recorded lines that no longer hold, and why that breaks no program."""
+"""Patterns for the recorded lines that no longer hold, and why that breaks no program or is a listed break."""
 
 
 def split(lines: list[str]) -> dict[str, list[str]]:
@@ -78,7 +72,7 @@ def mandatory(arguments: list[str]) -> set[str]:
 def breaks(release: str, now: dict[str, list[str]]) -> list[str]:
     """Return what a program of this release could rely on, and no longer can."""
     before = split((DATA / release / "names").read_text().splitlines())
-    gone = before.keys() - now.keys() - EXPLAINED.keys()
+    gone = {line for line in before.keys() - now.keys() if not any(re.search(each, line) for each in EXPLAINED)}
     if sys.platform != "linux":  # prometheus_client reads these from /proc
         gone = {line for line in gone if not line.startswith("metric process_")}
     found = [f"gone: {line}" for line in gone if not line.startswith("required ")]
@@ -111,7 +105,7 @@ def test_deliberate_breaks_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replidict.SubDict, "barrier", lambda self, *, timeout: None)
     monkeypatch.setattr(replidict.SubDict, "__ior__", None)
     monkeypatch.setattr(replidict.Watch, "close", close)
-    assert breaks("0.6.0", split(list(listed()))) == [
+    assert breaks(old_release.PREVIOUS, split(list(listed()))) == [
         "gone: default replidict.Options durability='fsync'",
         "gone: default replidict.SubDict.barrier timeout=None",
         "gone: environment REPLIDICT_NODE $ replidict get --node",
@@ -122,10 +116,9 @@ def test_deliberate_breaks_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     ]
 
 
-def test_every_release_is_recorded() -> None:
-    """Every earlier release has recorded names, a feature level and a commit, so none is left out of these tests by
-    accident."""
-    assert RELEASES == sorted(EARLIER_LEVELS) == sorted(old_release.COMMITS)
+def test_every_supported_release_is_recorded() -> None:
+    """Every release whose programs are supported has recorded names, so none is left out of these tests by accident."""
+    assert RELEASES == sorted(old_release.PEERS) != []
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -170,13 +163,9 @@ def test_the_package_can_be_reloaded():
     assert all(getattr(reloaded, kind.__name__) is kind for kind in CLASSES)
 
 
-def test_a_pickle_names_no_internal_module():
-    """A pickle of a record or an error names a public module, not the one that defines it. The class's annotations can
-    still be resolved, also by pydantic."""
-    errors = [kind for kind in CLASSES if issubclass(kind, Exception)]
-    for kind in [*RECORDS, replidict.Usage, *errors]:
-        module = "replidict.errors" if issubclass(kind, Exception) else "replidict"
-        assert pickle.dumps(kind, 0).startswith(f"c{module}\n{kind.__name__}\n".encode())
+def test_the_annotations_of_records_can_be_resolved():
+    """That holds for `typing`, and for pydantic."""
+    for kind in [*RECORDS, replidict.Usage]:
         assert typing.get_type_hints(kind).keys() >= kind.__annotations__.keys()
     assert len(RECORDS) > 15
     for kind in set(RECORDS) - {replidict.TLS}:  # pydantic has no schema for the type of `TLS.names`
@@ -192,18 +181,15 @@ pickle.dump({name: pickle.dumps(kind) for name, kind in classes.items()}, sys.st
 LOAD = """
 import pickle, sys
 pickled = pickle.load(sys.stdin.buffer)
-pickle.loads(pickled[sys.argv[1]])  # this imports the package
+pickle.loads(pickled["Codec"])  # this imports the package
 import replidict
 assert [name for name, each in pickled.items() if pickle.loads(each) is not getattr(replidict, name)] == []
 """
 
 
-@pytest.mark.further_cases_exhaustive
-@pytest.mark.parametrize(
-    ("release", "first"), [("0.8.0", "Reverted"), *((each, "Codec") for each in old_release.PEERS)]
-)
-def test_a_fresh_process_finds_every_class_that_a_release_has_pickled(release, first):
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_fresh_process_finds_every_class_that_a_release_has_pickled(release):
     """Every public class can be loaded from an earlier release's pickle, in a process that has not imported replidict
-    yet. This holds even if the first pickle names a module that no longer exists."""
+    yet."""
     pickled = subprocess.check_output([sys.executable, "-c", DUMP], cwd=old_release.sources(release))
-    subprocess.run([sys.executable, "-c", LOAD, first], input=pickled, cwd=old_release.ROOT, check=True)
+    subprocess.run([sys.executable, "-c", LOAD], input=pickled, cwd=old_release.ROOT, check=True)

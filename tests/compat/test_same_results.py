@@ -9,16 +9,19 @@ import pytest
 from hypothesis import given, settings
 
 from replidict import ReplicatedDict
-from tests.compat.old_release import EARLIER_LEVELS, PEERS, PREVIOUS, ROOT, sources
+from tests.compat.old_release import EARLIER_LEVELS, PREVIOUS, ROOT, sources
 from tests.support.random_logs import random_log, replayed_by
 from tests.support.replaying import lower_limits
 from tests.support.tiers import EFFORT
 from tests.support.values import NESTED_TIME, fixed_zones, keys, scalars, values
 
+RELEASES = [release for release, level in EARLIER_LEVELS.items() if level >= 5]
+"""The releases whose state machines these tests can drive. A node may have to apply what one of them has logged."""
+
 
 @pytest.mark.slow
 @pytest.mark.further_cases_exhaustive
-@pytest.mark.parametrize("release", PEERS[::-1])
+@pytest.mark.parametrize("release", RELEASES[::-1])
 def test_random_batches_with_and_without_tokens(release, monkeypatch):
     """Logs of released calls give the same results, work counts, events and digests as with an earlier release, under
     two hash seeds. The logs include writes that are refused to tokens and by a full dict."""

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("old", ["leader", "follower"])
-@pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
+@pytest.mark.parametrize("release", old_release.PEERS)
 def test_a_follower_installs_a_snapshot_of_another_release(tmp_path: Path, release: str, old: str) -> None:
     """A follower that has fallen behind catches up from a snapshot, whether it or its leader runs an earlier
     release."""

@@ -16,23 +16,30 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
-from replidict import NotCommitted, Options, ReadTimeout, ReplicatedDict
+from replidict import NotCommitted, Options, ReplicatedDict
 from replidict.fsm import commands as cmd
 from replidict.node.feature_level import PROGRAMS_WAIT
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.recovery import survivors
 from replidict.version import LEVEL, OLDEST, __version__
 from tests.compat import old_release
-from tests.compat.old_release import EARLIER_LEVELS, LOWER, PREVIOUS
+from tests.compat.old_release import EARLIER_LEVELS, PREVIOUS
 from tests.support.clusters import wait_until
-from tests.support.internals import copy_of
-from tests.support.processes import ROOT, Process, Refused, equal_copies, leader, own_addresses, start_all
+from tests.support.processes import (
+    ROOT,
+    Process,
+    Refused,
+    equal_copies,
+    leader,
+    own_addresses,
+    start_all,
+    wait_for_equal_digests,
+)
 from tests.support.wire import SECRET
 
 pytestmark = pytest.mark.slow
@@ -62,7 +69,7 @@ class Nodes:
         self.made.append(node)
         return node
 
-    def cluster(self, addresses: list[str], release: str = LOWER) -> list[Process]:
+    def cluster(self, addresses: list[str], release: str = PREVIOUS) -> list[Process]:
         """Start a cluster of an earlier release, and wait until it has that release's feature level."""
         nodes = [self.new(release, each, [other for other in addresses if other != each]) for each in addresses]
         start_all(nodes)
@@ -117,6 +124,11 @@ class Load:
                     self._last = now
             if not answer.ok:
                 self._over.wait(0.05)  # its process is being replaced
+
+    def wait_for_writes(self) -> None:
+        """Wait until a hundred more writes have been acknowledged."""
+        acknowledged = len(self.acknowledged)
+        wait_until(lambda: len(self.acknowledged) > acknowledged + 100, "writes go on")
 
     def __enter__(self) -> Load:
         for thread in self._threads:
@@ -178,17 +190,17 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(make: Nodes, leader_first
             # While old nodes remain, each upgraded node refuses a write that they don't know.
             for new in order[: number + 1] if old else []:
                 text = refusal_of_new_write(new)
-                assert any(f"{each.address} runs replidict {LOWER}" in text for each in old), text
+                assert any(f"{each.address} runs replidict {PREVIOUS}" in text for each in old), text
                 assert new.status()["feature_level"] == LEVEL - 1
 
         # With all nodes upgraded, that write works everywhere.
         wait_until_raised(*nodes)
         for node in nodes:
             assert node.do("pop", "no such key", "nothing") == "nothing"
-        acknowledged = len(load.acknowledged)
-        wait_until(lambda: len(load.acknowledged) > acknowledged + 100, "writes go on")
+        load.wait_for_writes()
     assert load.longest_standstill < STANDSTILL
     found = equal_copies(nodes)
+    wait_for_equal_digests(nodes)
     assert load.acknowledged.items() <= found.items()
     assert load.incremented <= found["sum"] <= load.incremented + load.doubtful
 
@@ -219,7 +231,7 @@ def old_program_command(*arguments: object) -> list[str]:
 
 
 @contextmanager
-def old_program(*arguments: object, release: str = LOWER) -> Iterator[Callable[[str], str]]:
+def old_program(*arguments: object, release: str = PREVIOUS) -> Iterator[Callable[[str], str]]:
     """Run a program of an earlier release. Yields a function that has it evaluate an expression with its dict `d`."""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen(old_program_command(*arguments), cwd=old_release.sources(release), **pipes) as process:
@@ -264,7 +276,7 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
             ]
             connected["k"] = 0
             attached["k"] = 0
-            assert_waits_for(f"runs replidict {LOWER}: upgrade")
+            assert_waits_for(f"runs replidict {PREVIOUS}: upgrade")
 
             # Upgrade the nodes one by one. After each, all four programs can increment a counter.
             for number, node in enumerate(nodes):
@@ -277,7 +289,7 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
             wait_until(
                 lambda: "waits until" not in str(nodes[2].status()["level_waits_for"]), "only programs hold it", 60
             )
-            assert_waits_for(rf"serves programs that run replidict {LOWER} \(.*a process on ")
+            assert_waits_for(rf"serves programs that run replidict {PREVIOUS} \(.*a process on ")
             assert f"{addresses[0]} serves programs" in command(ROOT, nodes[2], "status").stdout
             for evaluate in old:
                 answer = evaluate("d.increment('k') > 12, d.status().feature_level, len(d.members())")
@@ -289,55 +301,15 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
         assert (connected.pop("k"), attached.pop("k", None), attached.status().level_waits_for) == (14, None, None)
 
     # Old programs that come now are refused, but the old command still works.
-    tree = old_release.sources(LOWER)
+    tree = old_release.sources(PREVIOUS)
     for how in (["connect", *addresses], ["share", nodes[0].path]):
         late = subprocess.run(old_program_command(*how), cwd=tree, input=b"len(d)", capture_output=True, check=False)
-        assert re.search(f"this program has release {LOWER} of replidict.*upgrade it", late.stderr.decode()), late
+        assert re.search(f"this program has release {PREVIOUS} of replidict.*upgrade it", late.stderr.decode()), late
     assert f"level {LEVEL}" in command(tree, nodes[0], "status").stdout, "the old command needs no log"
 
 
 @pytest.mark.exhaustive
-def test_an_unfinished_upgrade_cuts_off_no_program(make: Nodes) -> None:
-    """Nodes of 0.5.0 stay at feature level 4 while a program of 0.4.0 is attached, even under a leader of this release.
-    A program with `copy=False` is told what it waits for, and connects once the level has risen."""
-    make.secret = SECRET
-    make.on_open = [("replidict.api.internals", "let_attach")]
-    addresses = own_addresses(2)
-    serving, other = make.cluster(addresses, "0.4.0")
-
-    def install_0_5(node: Process) -> None:
-        node.close()
-        node.tree = old_release.sources("0.5.0")
-        start_all([node])
-
-    def connect(timeout: float) -> ReplicatedDict[str, int]:
-        return ReplicatedDict.connect(addresses[0], secret=SECRET, copy=False, timeout=timeout)
-
-    install_0_5(serving)
-    held = "serves programs that run replidict 0.4.0"
-    with ThreadPoolExecutor() as pool:
-        with old_program("share", serving.path, release="0.4.0") as evaluate:
-            # Both nodes run 0.5.0 now, but the old program holds the level at 4.
-            install_0_5(other)
-            assert evaluate("d.increment('k')") == "1"
-            with pytest.raises(ReadTimeout, match=f"copy= needs feature level 5.*{held}"):
-                connect(4)
-
-            # A leader of this release doesn't raise the level either.
-            connecting = pool.submit(connect, 120)
-            upgrade(other, kill=False)
-            evaluate(f"d.increment('k'), d.transfer_leadership({other.address!r})")
-            assert held in refusal_of_new_write(other)
-            assert evaluate("d.increment('k'), d.status().feature_level") == "(3, 4)"
-
-        # The old program has ended.
-        wait_until_raised(serving, other, level=OLDEST.level)
-        with connecting.result() as d:
-            assert d["k"] == 3 and not copy_of(d).machine.items
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
+@pytest.mark.parametrize("release", old_release.PEERS)
 def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes, release: str) -> None:
     """An old node and a new node create a cluster together, and the old one leads. The new node's `max_feature_level`
     is the old release's level, and the cluster reaches that level."""
@@ -347,47 +319,6 @@ def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes, re
     new.use_options(max_feature_level=EARLIER_LEVELS[release], election_timeout=5)  # so that the old node leads
     start_all([old, new])
     wait_until_raised(old, new, level=EARLIER_LEVELS[release])
-
-
-@pytest.mark.exhaustive
-def test_a_limit_of_5_holds_under_a_leader_of_0_6(make: Nodes) -> None:
-    """A member of this release with `max_feature_level=5` holds the level down under a leader of 0.6.0, so it can still
-    be rolled back to 0.5.0."""
-    first, second = own_addresses(2)
-    old = make.new("0.6.0", first, [second])
-    new = make.new(None, second, [first])
-    new.use_options(max_feature_level=5, election_timeout=5)  # so that the old node leads
-    start_all([old, new])
-    new.do("set", "k", 1)
-    assert leader([old, new]) is old
-    assert f"{second} has max_feature_level=5" in old.status()["level_waits_for"]
-    new.close()
-    new.tree = old_release.sources("0.5.0")
-    new.use_options()
-    start_all([new])
-    assert equal_copies([old, new]) == {"k": 1}
-
-
-@pytest.mark.exhaustive
-def test_a_limit_of_a_member_of_0_6_holds_under_this_release(make: Nodes) -> None:
-    """A member of 0.6.0 with `max_feature_level=5` holds the level down under a leader of this release. Without that
-    limit, the cluster rises to level 6, and new programs can use quotas through the old node."""
-    first, second = own_addresses(2)
-    old = make.new("0.6.0", first, [second])
-    new = make.new(None, second, [first])
-    old.use_options(max_feature_level=5, election_timeout=5)  # so that the new node leads
-    start_all([old, new])
-    new.do("set", "k", 1)
-    with ReplicatedDict.connect(second, timeout=60) as d, pytest.raises(NotCommitted, match="max_feature_level=5"):
-        d.set_quota("cache/", 10**6)
-    old.close()
-    old.use_options()
-    start_all([old])
-    wait_until_raised(old, new, level=6)
-    with ReplicatedDict.connect(first, copy=False, timeout=60) as d:
-        d.set_quota("cache/", 10**6)
-        assert [quota.prefix for quota in d.quotas()] == ["cache/"]
-        assert sum(row.keys for row in d.usage()) == 1
 
 
 @pytest.mark.exhaustive
@@ -469,7 +400,7 @@ def writers(tree: Path, name: str, addresses: list[str], counts: dict[str, int])
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
+@pytest.mark.parametrize("release", old_release.PEERS)
 def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, release: str) -> None:
     """With `max_feature_level`, a fully upgraded cluster can be rolled back and upgraded again. Connected programs of
     both releases get no error in the meantime, and each of their writes is applied once."""
@@ -497,8 +428,7 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, re
         for node in nodes:
             wait_for_new_writers()
             assert node.status()["feature_level"] == level
-            if level < LEVEL:
-                assert f"has max_feature_level={level}" in node.status()["level_waits_for"]
+            assert f"has max_feature_level={level}" in node.status()["level_waits_for"]
 
         # Roll back, and then upgrade without the limit.
         with writers(previous, "after", addresses, counts) as wait_for_old_writers:
@@ -510,11 +440,12 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, re
     # Each of the three groups has three writers. The dict has each writer's counter, and one key for each write.
     assert len(counts) == 9
     assert equal_copies(nodes) == counts | {f"{name}/{n}": n for name in counts for n in range(1, counts[name] + 1)}
+    wait_for_equal_digests(nodes)
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["created", "restored", "restored from its history", "recovered"])
-@pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
+@pytest.mark.parametrize("release", old_release.PEERS)
 def test_a_new_cluster_keeps_the_way_back_open(make: Nodes, release: str, tmp_path: Path, how: str) -> None:
     """With `max_feature_level`, an earlier release can open a directory that this one has created, restored or
     recovered."""
@@ -535,6 +466,50 @@ def test_a_new_cluster_keeps_the_way_back_open(make: Nodes, release: str, tmp_pa
     assert node.start().snapshot() == {"large": "x" * 100_000, "k": 1}
 
 
+@pytest.mark.exhaustive
+def test_the_way_back_under_load(make: Nodes) -> None:
+    """With `max_feature_level=7`, a cluster is upgraded and rolled back node by node, while all its nodes write."""
+    nodes = make.cluster(own_addresses(3))
+    with Load(nodes) as load:
+        for tree in (ROOT, old_release.sources(PREVIOUS)):
+            for node in nodes:
+                node.kill() if node is nodes[1] else node.close()
+                node.tree = tree
+                node.use_options(max_feature_level=OLDEST.level)
+                start_all([node])
+                load.wait_for_writes()
+    found = equal_copies(nodes)
+    wait_for_equal_digests(nodes)
+    assert load.acknowledged.items() <= found.items()
+    assert load.incremented <= found["sum"] <= load.incremented + load.doubtful
+
+
+@pytest.mark.exhaustive
+def test_a_cluster_below_level_7_is_upgraded_node_by_node(make: Nodes) -> None:
+    """Under a leader of 1.3.3 that keeps level 5, an upgraded follower reads, but is not ready and refuses writes. It
+    says to upgrade the leader. As soon as an upgraded node leads, all nodes write."""
+    addresses = own_addresses(3)
+    nodes = [make.new(PREVIOUS, own, set(addresses) - {own}) for own in addresses]
+    for node in nodes:
+        node.use_options(max_feature_level=5)
+    start_all(nodes)
+    old_leader = leader(nodes)
+    upgraded = next(node for node in nodes if node is not old_leader)
+    upgraded.use_options()
+    upgrade(upgraded, kill=False)
+    old_leader.do("set", "k", 1)
+    assert upgraded.do("get", "k", linearizable=True) == 1
+    assert not upgraded.do("wait_ready", 0.5)
+    with pytest.raises(Refused, match=r"NotCommitted: .*needs feature level 7.*has level 5.*upgrade the leader, too"):
+        upgraded.do("set", "k", 2, timeout=0.5)
+
+    old_leader.do("transfer_leadership", upgraded.address)
+    assert upgraded.do("wait_ready", 60)
+    assert [node.do("increment", "k") for node in nodes] == [2, 3, 4]
+    wait_until_raised(*nodes, level=OLDEST.level)
+    wait_for_equal_digests(nodes)
+
+
 def file_hashes(path: Path) -> dict[str, str]:
     """Return the hashes of the files in a directory, without the lock and the files that SQLite makes anew each
     time."""
@@ -545,7 +520,7 @@ def file_hashes(path: Path) -> dict[str, str]:
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("release", "kill"),
-    [*((release, True) for release, level in EARLIER_LEVELS.items() if level < LEVEL), (old_release.LOWER, False)],
+    [("0.1.0", True), ("0.6.0", True), (PREVIOUS, True), (PREVIOUS, False)],
 )
 def test_a_downgrade_is_refused(make: Nodes, kill: bool, release: str) -> None:
     """An old release refuses to open a directory after the feature level was raised. The error says why, and the files
@@ -585,7 +560,7 @@ def command(tree: Path, node: Process, *arguments: str) -> subprocess.CompletedP
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
+@pytest.mark.parametrize("release", old_release.PEERS)
 def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes, release: str) -> None:
     """The `replidict` command of either release can read from nodes of either release, and write to them. Neither node
     ignores `--fence`."""
@@ -606,21 +581,6 @@ def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes, releas
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("release", ["0.1.0", "0.4.0"])
-def test_an_older_release_must_be_upgraded(make: Nodes, release: str) -> None:
-    """A node from before 0.5.0 can't join, its command can't read the status, and both are told why."""
-    (new_address, old_address) = own_addresses(2)
-    node = make.new(None, new_address)
-    old = make.new(release, old_address)
-    old.join(new_address)
-    start_all([node])
-    refusal = f"runs replidict {release}, .* talks to {OLDEST.version} and later: upgrade it"
-    with pytest.raises(Refused, match=refusal):
-        old.start()
-    assert re.search(refusal, command(old.tree, node, "status").stderr)
-
-
-@pytest.mark.exhaustive
 def test_an_old_release_can_not_join_a_raised_cluster(make: Nodes) -> None:
     """A node of an old release can't join after the feature level was raised, and the error says what to do. Once
     upgraded, it can join with the same directory."""
@@ -628,9 +588,11 @@ def test_an_old_release_can_not_join_a_raised_cluster(make: Nodes) -> None:
     for node in nodes:
         upgrade(node, kill=False)
     wait_until_raised(nodes[0])
-    newcomer = make.new(LOWER, own_addresses(1)[0])
+    newcomer = make.new(PREVIOUS, own_addresses(1)[0])
     newcomer.join(str(nodes[0].address))
-    with pytest.raises(Refused, match=f"{newcomer.address} runs replidict {LOWER}.*level {LEVEL}: upgrade replidict"):
+    with pytest.raises(
+        Refused, match=f"{newcomer.address} runs replidict {PREVIOUS}.*level {LEVEL}: upgrade replidict"
+    ):
         newcomer.start()
     newcomer.tree = ROOT
     start_all([newcomer])
@@ -644,7 +606,7 @@ def test_old_and_new_nodes_join_a_cluster_that_is_not_raised(make: Nodes) -> Non
     before all nodes are upgraded."""
     nodes = make.cluster(own_addresses(2))
     upgrade(nodes[1], kill=False)
-    joiners = [make.new(release, own_addresses(1)[0]) for release in (None, LOWER)]
+    joiners = [make.new(release, own_addresses(1)[0]) for release in (None, PREVIOUS)]
     for joiner, member in zip(joiners, nodes, strict=True):
         joiner.join(str(member.address))
         start_all([joiner])
@@ -654,9 +616,9 @@ def test_old_and_new_nodes_join_a_cluster_that_is_not_raised(make: Nodes) -> Non
 
     # Now only the old joiner holds the level down.
     upgrade(nodes[0], kill=False)
-    assert f"{joiners[1].address} runs replidict {LOWER}" in refusal_of_new_write(nodes[0])
+    assert f"{joiners[1].address} runs replidict {PREVIOUS}" in refusal_of_new_write(nodes[0])
     expected = {str(node.address): __version__ for node in everybody if node.tree == ROOT}
-    expected[str(joiners[1].address)] = LOWER
+    expected[str(joiners[1].address)] = PREVIOUS
     wait_until(lambda: releases(nodes[0]) == expected, "the leader has met everybody")
     upgrade(joiners[1], kill=True)
     wait_until_raised(*everybody)
@@ -677,23 +639,3 @@ def test_founders_of_both_releases(make: Nodes) -> None:
     wait_until(lambda: nodes[0].call("set", "key", "value").ok, "they have a leader")
     stranger = make.new(None, late, [old]).start()
     wait_until(lambda: f"join={old}" in (stranger.status()["waiting_for"] or ""), "it has found the cluster")
-
-
-@pytest.mark.exhaustive
-def test_old_commands_and_programs_in_an_outage(make: Nodes) -> None:
-    """During an outage, commands and programs of release 0.7.0 get no `waiting_for` text, because they would conclude
-    from it that the node is not a member yet."""
-    own, peer = own_addresses(2)
-    nodes = [make.new(None, own, [peer]), make.new(None, peer, [own])]
-    start_all(nodes)
-    wait_until(lambda: nodes[0].call("set", "key", "value").ok, "they have a leader")
-    nodes[1].close()
-    wait_until(lambda: nodes[0].status()["waiting_for"] is not None, "it has no leader")
-    tree = old_release.sources("0.7.0")
-    listed = command(tree, nodes[0], "members")
-    assert listed.returncode == 0 and peer in listed.stdout, listed
-    program = (
-        f"import replidict, time\nd = replidict.ReplicatedDict.connect({own!r})\n"
-        "while not d.status().peers: time.sleep(0.01)\nprint(d.status().waiting_for)"
-    )
-    assert subprocess.check_output([sys.executable, "-c", program], cwd=tree, text=True, timeout=120) == "None\n"

@@ -1,6 +1,7 @@
 """Nothing but the operator closes the way back to an earlier release."""
 
 import datetime as dt
+import os
 import subprocess
 import sys
 
@@ -12,12 +13,14 @@ from replidict.cli.main import main
 from replidict.contrib.opened import open_dict
 from replidict.contrib.patroni_config import Section
 from replidict.contrib.settings import parse_url
+from replidict.messages import copy_messages as msg
 from replidict.node import feature_level
 from replidict.node.lifecycle import node_runner
 from replidict.runtime.threads import clock
 from replidict.storage.directory import level_of
+from replidict.transport import unix
 from replidict.version import LEVEL, OLDEST
-from tests.compat.old_release import LOWER, sources
+from tests.compat.old_release import PREVIOUS, sources
 from tests.support.clusters import wait_until
 
 HELD = Options(max_feature_level=OLDEST.level)
@@ -43,7 +46,6 @@ def test_a_restore_to_before_the_rise_has_the_old_level(path, tmp_path):
     """A restore to a revision or a time from before the feature level rose gives a directory at the old level."""
     moment = dt.datetime.now(dt.UTC) + dt.timedelta(seconds=1)  # times are kept to the second
     wait_until(lambda: dt.datetime.now(dt.UTC) > moment, "the moment has passed")
-    ReplicatedDict(path, options=Options(max_feature_level=6)).close()  # it rises in two steps
     with ReplicatedDict(path) as d:
         d["k"] = 3
 
@@ -63,6 +65,16 @@ def test_a_program_holds_the_level_of_a_node_that_it_shares(path):
 
 
 @SHARES
+def test_a_program_of_the_previous_release_may_have_a_lower_limit(path):
+    """Release 1.3.3 allows `max_feature_level=5`. Such a program can share a node, and holds its level at 7."""
+    attach = msg.Attach(msg.VERSION, OLDEST.version, os.getpid(), level=OLDEST.level, max_feature_level=5)
+    with ReplicatedDict(path, share=True) as d, unix.call(path) as old:
+        assert unix.ask(old, msg.encode(attach), 60)
+        wait_until(lambda: "has max_feature_level=7" in str(d.status().level_waits_for), "the level is held")
+        d["k"] = 3
+
+
+@SHARES
 def test_the_wait_for_programs_does_not_run_out_during_a_hold(path, monkeypatch):
     """Time during which `max_feature_level` held the level doesn't count towards the wait for old programs. So one
     short script that forgets the option doesn't raise the level."""
@@ -75,20 +87,6 @@ def test_the_wait_for_programs_does_not_run_out_during_a_hold(path, monkeypatch)
     assert level_of(path) == OLDEST.level
 
 
-@SHARES
-def test_short_scripts_reach_the_level_of_their_limit(path, monkeypatch):
-    """If a script had `max_feature_level=6`, the time until the next run counts towards the wait for level 6, but not
-    for level 7."""
-    monkeypatch.setattr(sys, "frozen", True, raising=False)  # the node runs in this process
-    monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
-    with monkeypatch.context() as two_hours_ago:
-        two_hours_ago.setattr(node_runner, "clock", lambda: clock() - 7200)
-        ReplicatedDict(path, share=True, options=Options(max_feature_level=6), timeout=60).close()
-    assert level_of(path) == 5
-    ReplicatedDict(path, share=True, timeout=60).close()
-    assert level_of(path) == 6
-
-
 @pytest.mark.exhaustive
 @SHARES
 def test_the_wait_begins_again_after_an_earlier_release_has_run(path, monkeypatch):
@@ -96,14 +94,13 @@ def test_the_wait_begins_again_after_an_earlier_release_has_run(path, monkeypatc
     because that release's programs may be about to reconnect."""
     monkeypatch.setattr(sys, "frozen", True, raising=False)  # the node runs in this process
     monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
-    ReplicatedDict(path, options=Options(max_feature_level=LEVEL - 1)).close()
     with monkeypatch.context() as two_hours_ago:
         two_hours_ago.setattr(node_runner, "clock", lambda: clock() - 7200)
         ReplicatedDict(path, share=True, timeout=60).close()
     program = "import replidict, sys; replidict.ReplicatedDict(sys.argv[1]).close()"
-    subprocess.run([sys.executable, "-c", program, path], cwd=sources(LOWER), check=True)
+    subprocess.run([sys.executable, "-c", program, path], cwd=sources(PREVIOUS), check=True)
     ReplicatedDict(path, share=True, timeout=60).close()
-    assert level_of(path) == LEVEL - 1
+    assert level_of(path) == OLDEST.level
 
 
 def test_a_url_can_hold_the_level(tmp_path):

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from replidict import Options, ReplicatedDict
+from replidict import ReplicatedDict
 from replidict.contrib import cachelib, django
 from replidict.contrib.quota import ensure_quota
 from tests.support.adapters import close_dicts as close_dicts
@@ -50,14 +50,12 @@ def test_other_keys_under_the_prefix_are_kept(d, cache_in):
 
 @each_cache
 def test_harmful_quotas_that_exist_already_get_one_warning(d, caplog, cache_in):
-    """A cache warns once of an existing quota that covers more than its entries, as release 0.6.0 set it, and once of a
-    quota that is larger than the dict."""
-    d.set_quota("shop/", 4000, evict=True)
+    """A cache warns once of an existing quota that is larger than the dict."""
     d.set_quota("shop/plain/", "1TiB", evict=True)
     caplog.clear()
     for key in "ab":
         assert cache_in(d, prefix="shop/", max_bytes="1TiB").add(key, PAGE)
-    assert caplog.text.count("replidict quota remove shop/\n") == caplog.text.count("crowd out") == 1
+    assert caplog.text.count("crowd out") == 1
 
 
 @each_cache
@@ -97,16 +95,6 @@ def test_with_a_token_one_warning_names_the_command(tmp_path, caplog, cache_in):
                 assert len(d.sub("app/my pages/")) == kept
             [warning] = [each for each in caplog.messages if "no evicting quota" in each]
             stdout_of(node, *shlex.split(warning.partition(": replidict ")[2]), REPLIDICT_SECRET=SECRET)
-
-
-@each_cache
-def test_at_level_5_one_warning_names_the_command(tmp_path, caplog, cache_in):
-    """At feature level 5, which has no quotas, a cache with `max_bytes` works without one, and logs once the command
-    that would set it."""
-    with ReplicatedDict(tmp_path, options=Options(max_feature_level=5), timeout=60) as d:
-        cache = cache_in(d, prefix="pages/", max_bytes=1000)
-        assert cache.add("a", PAGE) and cache.add("b", PAGE)
-    assert caplog.text.count("replidict quota set pages/plain/ 1000 --evict") == 1
 
 
 def test_sessions_under_the_quota_get_a_warning(d, monkeypatch, caplog):

@@ -23,7 +23,7 @@ from replidict import DictFull, EncodingError, ReplicatedDict
 from replidict.api.for_adapters import fits
 from replidict.contrib.cachelib import ReplidictCache
 from replidict.contrib.django import PLAIN, SessionStore
-from replidict.contrib.entries import EntryGone, TimedEntries, prefixes_of
+from replidict.contrib.entries import EntryGone, TimedEntries
 from replidict.contrib.key_value import ReplidictStore
 from tests.support.adapters import django_cache, key_value_cache
 from tests.support.adapters import downtime as downtime
@@ -34,10 +34,9 @@ from tests.support.wire import SECRET
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=[7, 6, 5], ids="level {}".format)
-def d(tmp_path, request):
-    """A dict at the levels at which deadlines are part of the ttl, and at one at which they are second keys."""
-    with alone(tmp_path / "d", "own", options=replace(QUICK, max_feature_level=request.param), timeout=60) as d:
+@pytest.fixture
+def d(tmp_path):
+    with alone(tmp_path / "d", "own", options=QUICK, timeout=60) as d:
         yield d
 
 
@@ -110,9 +109,6 @@ each_save = pytest.mark.parametrize(
 )
 
 
-at_level_7 = pytest.mark.parametrize("d", [7], ids=["level 7"], indirect=True)
-
-
 def check_that_a_logout_holds(d, save, after_reads):
     """A save succeeds while its session exists. After a logout in the middle of it, it fails, and leaves no key."""
     session = logged_in()
@@ -136,10 +132,8 @@ def test_a_save_undoes_no_logout(d, caches, after_reads, save):
 @each_save
 def test_a_save_with_a_token_undoes_no_logout(d, caches, after_reads, save, tmp_path):
     """The token needs no right beyond the cache's own prefixes."""
-    level = d.status().feature_level
-    options = replace(QUICK, max_feature_level=level)
-    with cluster(tmp_path / "cluster", 1, secret=SECRET, options=options, timeout=60) as (node,):
-        token = node.create_token("web", write=prefixes_of(PLAIN) if level == 5 else PLAIN)
+    with cluster(tmp_path / "cluster", 1, secret=SECRET, options=QUICK, timeout=60) as (node,):
+        token = node.create_token("web", write=PLAIN)
         with ReplicatedDict.connect(node.status().address, token=token, copy=False, timeout=60) as connected:
             caches["default"] = django_cache(connected)
             check_that_a_logout_holds(node, save, after_reads)
@@ -155,13 +149,11 @@ def test_a_save_with_a_custom_codec_undoes_no_logout(caches, after_reads, save, 
         return json.dumps(value).encode()
 
     codec = SimpleNamespace(encode=encode, decode=json.loads)
-    options = replace(QUICK, max_feature_level=caches["default"]._dict.status().feature_level)
-    with ReplicatedDict(tmp_path / "json", codec=codec, options=options, timeout=60) as d:
+    with ReplicatedDict(tmp_path / "json", codec=codec, options=QUICK, timeout=60) as d:
         caches["default"] = django_cache(d)
         check_that_a_logout_holds(d, save, after_reads)
 
 
-@at_level_7
 @pytest.mark.parametrize("is_pickled", [False, True], ids=["plain", "pickled"])
 def test_a_watch_reads_the_marker_as_an_empty_session(caches, after_reads, tmp_path, is_pickled):
     """The codec may take only sessions. A value that it can't decode would block the watch for good."""
@@ -226,7 +218,6 @@ def test_concurrent_writes_take_effect_in_their_order(d, length):
     assert (d[key], d[similar_key]) == ("replaced", "last")
 
 
-@at_level_7
 def test_a_marker_evicts_at_most_one_session(d, caches, after_reads):
     """It is no larger than a session."""
     sessions = [SessionStore() for _ in range(3)]
@@ -243,7 +234,6 @@ def test_a_marker_evicts_at_most_one_session(d, caches, after_reads):
     assert sessions[2].exists(sessions[2].session_key)
 
 
-@at_level_7
 def test_a_refused_marker_undoes_no_logout(caches, after_reads, tmp_path):
     """The full dict refuses the marker, which fits into the quota. But it admits the session, which doesn't fit, and so
     evicts a page. The save then deletes the session again."""

@@ -7,7 +7,6 @@ import math
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
-from dataclasses import replace
 from decimal import Decimal
 from functools import partial
 
@@ -22,14 +21,14 @@ from limits.limits import RateLimitItemPerYear
 from replidict import AccessDenied, Archive, NotCommitted, Options, ReadTimeout, ReplicatedDict
 from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.contrib.cachelib import ReplidictCache
-from replidict.contrib.entries import DEADLINES
 from replidict.contrib.key_value import ReplidictStore
 from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
+from replidict.contrib.old_deadlines import DEADLINES
 from replidict.testing import Cluster
 from replidict.testing.cluster import free_addresses
 from tests.support.adapters import django_cache, key_value_cache
 from tests.support.adapters import downtime as downtime
-from tests.support.clusters import QUICK, alone, set_timeout, wait_until
+from tests.support.clusters import QUICK, alone, set_timeout
 from tests.support.command import stdout_of
 from tests.support.error_reports import MARKER, OTHERS, leaks_of
 from tests.support.internals import copy_of
@@ -41,19 +40,10 @@ STRATEGIES = ["FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindo
 ONCE = RateLimitItemPerYear(1)
 
 
-# At level 5, the dict is attached. A connected one can fail these tests after a slow ping: see `entries.TOLERANCE`.
-@pytest.fixture(
-    params=[
-        ("own", 6),
-        pytest.param(("connected-none", 6), marks=pytest.mark.exhaustive),
-        pytest.param(("attached-none", 5), marks=pytest.mark.exhaustive),
-    ],
-    ids=str,
-)
+@pytest.fixture(params=["own", pytest.param("connected-none", marks=pytest.mark.exhaustive)])
 def replidict_dict(tmp_path, request):
-    """The promises hold with a copy and without one, and at the level at which deadlines are second keys."""
-    kind, level = request.param
-    with alone(tmp_path / "d", kind, options=replace(QUICK, max_feature_level=level), timeout=60) as d:
+    """The promises hold with a copy and without one."""
+    with alone(tmp_path / "d", request.param, options=QUICK, timeout=60) as d:
         yield d
 
 
@@ -350,20 +340,6 @@ def test_counters_start_again_after_downtime(replidict_dict, downtime):
         downtime(3600)
 
 
-@pytest.mark.parametrize("replidict_dict", [("own", 5)], indirect=True)
-def test_a_counter_that_expires_under_an_increment(replidict_dict, downtime, monkeypatch):
-    """If a counter expires just before an increment is applied, the new counter has a deadline, too."""
-    cache = ReplidictCache(replidict_dict, default_timeout=600)
-    increment = ReplicatedDict.increment
-    cache.inc("visits")
-
-    # Clear the dict just before each increment, as if the counter had expired.
-    monkeypatch.setattr(ReplicatedDict, "increment", lambda d, *a, **named: d.clear() or increment(d, *a, **named))
-    assert cache.inc("visits") == 1
-    downtime(3600)
-    assert cache.get("visits") is None
-
-
 def test_key_value_lists_no_overdue_entry(replidict_dict, downtime):
     """py-key-value's listings and `ttl` use the wall clock, so an entry that expired during downtime is not listed. The
     keys that hold deadlines never appear."""
@@ -373,29 +349,6 @@ def test_key_value_lists_no_overdue_entry(replidict_dict, downtime):
     downtime(3600)
     assert asyncio.run(store.collections()) == ["b"] and asyncio.run(store.keys("a")) == []
     assert asyncio.run(store.ttl("lasting", collection="b"))[1] <= 3601
-
-
-@pytest.mark.parametrize(
-    ("cache_in", "key", "stored"),
-    [
-        (django_cache, "django.cache/:1:session", lambda value: value),
-        (ReplidictCache, "cachelib/plain/session", lambda value: value),
-        (key_value_cache, "key_value/default_collection/session", lambda value: {"value": value}),
-    ],
-)
-def test_workers_of_0_3_0_share_the_entries(cache_in, key, stored, replidict_dict, downtime):
-    """Release 0.3.0 reads and writes only an entry's own key, as this test does directly. Each release reads what the
-    other stored, and an old deadline doesn't cut short an entry that 0.3.0 has renewed."""
-    cache = cache_in(replidict_dict)
-    replidict_dict.set(key, stored("old"), ttl=600)
-    assert cache.get("session") == "old"
-    cache.set("session", "new", 600)
-    assert replidict_dict[key] == stored("new")
-    replidict_dict.set(key, stored("renewed"), ttl=7200)
-    downtime(3600)
-    assert cache.get("session") == "renewed"
-    del replidict_dict[key]
-    assert cache.get("session") is None
 
 
 # -- one key for each entry -------------------------------------------------------------------------------------------
@@ -438,32 +391,6 @@ def test_a_token_needs_only_the_adapter_s_prefix(tmp_path, copy, downtime):
             node.set("django.cache/:1:old", 1, ttl=600)
             with pytest.raises(AccessDenied, match=DEADLINES):
                 caches[0].get("old")
-
-
-def test_entries_of_level_5_end_when_they_should(tmp_path, downtime):
-    """At feature level 5, an entry's deadline is in a second key. After the upgrade, that deadline still applies until
-    a write gives the entry its own."""
-    names = ["read", "added", "touched late", "touched", "rewritten"]
-
-    # At level 5, five entries and a counter get six second keys.
-    with ReplicatedDict(tmp_path, options=Options(max_feature_level=5), timeout=60) as d:
-        django_cache(d).set_many(dict.fromkeys(names, 1), 600)
-        assert ReplidictCache(d).inc("visits") == 1 and len(d.sub(DEADLINES)) == 6
-
-    # After the upgrade, all entries are still there. Only "touched" gets a new deadline.
-    with ReplicatedDict(tmp_path, timeout=60) as d:
-        wait_until(lambda: d.status().feature_level >= 6, "the upgrade")
-        cache = django_cache(d)
-        second_keys = dict(d.sub(DEADLINES))
-        assert [*cache.get_many(names)] == names and ReplidictCache(d).inc("visits") == 2
-        assert cache.touch("touched", 7200) and not cache.add("added", 2)
-
-        # The old deadlines pass. Writes now treat those entries as absent, and leave the second keys alone.
-        downtime(3600)
-        cache.set("rewritten", 2, 300)  # the dict removes it before its old second key
-        assert cache.add("added", 2, 300) and not cache.touch("touched late", 7200)
-        assert cache.get_many(names) == {"added": 2, "touched": 1, "rewritten": 2}
-        assert ReplidictCache(d).inc("visits") == 1 and dict(d.sub(DEADLINES)) == second_keys
 
 
 def test_a_deadline_survives_export_and_import(uncopied, downtime):

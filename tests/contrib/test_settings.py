@@ -100,9 +100,6 @@ def coordinator(url, **options):
         (lambda url: django.ReplidictCache("", {}), "no LOCATION"),
         (lambda url: django.ReplidictCache(url, {"TIMEOUT": "1h"}), "TIMEOUT='1h' is not a number"),
         (lambda url: django.ReplidictCache(url, {"OPTIONS": {"MAX_ENTRIES": "10k"}}), "'10k' is not a number"),
-        (lambda url: django.ReplidictCache(url, {"OPTIONS": {"pickle": "False"}}), "turns pickling on"),
-        (lambda url: ReplidictCache(url, pickle="0"), "turns pickling on"),
-        (lambda url: ReplidictJobStore(url, pickle="no").shutdown(), "turns pickling on"),
         (lambda url: ReplidictCache(f"{url}&prefix=a/", prefix="b/"), "'prefix' is given"),
         (lambda url: ReplidictStore(url, share=True), "'share' is given"),
         (
@@ -115,39 +112,51 @@ def coordinator(url, **options):
     ],
 )
 def test_no_setting_is_dropped_in_silence(make, warning, tmp_path):
-    """A setting that is given twice, ignored or read in a surprising way causes a warning. It is not an error, because
-    released programs may rely on how it is read."""
+    """A setting that is given twice, ignored or read in a surprising way causes a warning."""
     with pytest.warns(UserWarning, match=warning):
         make(f"replidict://{tmp_path}?share=false")
 
 
 @pytest.mark.parametrize(
-    ("rest", "read_as", "why"),
+    "make",
     [
-        ("#HIDDEN?timeout=1", {}, "everything from # on is ignored"),
-        ("?secret=a#HIDDEN", {"secret": "a"}, "write %23"),
-        ("?secret=a+HIDDEN", {"secret": f"a {HIDDEN}"}, "read as a space"),
-        ("?secret=%ffHIDDEN", {"secret": f"\ufffd{HIDDEN}"}, "write %25"),
-        ("?secret=a&HIDDEN", {"secret": "a"}, "an & in its secret"),
-        ("?secret=HIDDEN&secret=b", {"secret": "b"}, "secret= is repeated"),
-        ("?peers=a:1&peers=b:1", {"peers": ["b:1"]}, "separate the addresses with commas"),
-        ("?discover=a:1&discover=b:1", {"discover": "b:1"}, "separate the addresses with commas"),
-        ("?timeout=1&timeout=", {}, "timeout= is repeated"),
-        ("?token_file=", {}, "token_file has no value"),
-        ("?insecure", {}, "insecure has no value"),
-        ("?tokenfile=", {}, "perhaps for token_file="),
-        ("?path=/e", {}, "path= is ignored"),
-        ("?prefix=a/?ttl=5", {"prefix": "a/?ttl=5"}, "ttl= is read as a part of what precedes it"),
-        ("&ttl=5", {"path": "/d&ttl=5"}, "ttl= is read as a part of what precedes it"),
-        ("?archive=old?ttl=5", {"archive": "old?ttl=5"}, "ttl= is read as a part of what precedes it"),
+        lambda url: django.ReplidictCache(url, {"OPTIONS": {"pickle": "False"}}),
+        lambda url: ReplidictCache(url, pickle="0"),
+        lambda url: ReplidictJobStore(url, pickle="no"),
     ],
 )
-def test_a_mistake_in_a_url_keeps_its_reading_and_warns(rest, read_as, why):
-    """A URL with a likely mistake is read as in earlier releases, on which programs may rely, but causes one warning.
-    The warning shows no secret."""
-    with pytest.warns(UserWarning, match=why) as caught:
-        assert parse_url("replidict:///d" + rest.replace("HIDDEN", HIDDEN)) == {"path": "/d"} | read_as
-    assert len(caught) == 1 and HIDDEN not in str(caught[0].message)
+def test_text_that_says_no_does_not_turn_pickling_on(make, tmp_path):
+    """Python takes any text for true, so such a value is refused."""
+    with pytest.raises((ValueError, ImproperlyConfigured), match="must be True or False, without quotes"):
+        make(f"replidict://{tmp_path}?share=false")
+
+
+@pytest.mark.parametrize(
+    ("rest", "why"),
+    [
+        ("#HIDDEN?timeout=1", "everything from # on would be ignored"),
+        ("?secret=a#HIDDEN", "write %23"),
+        ("?secret=a+HIDDEN", "read as a space"),
+        ("?secret=%ffHIDDEN", "write %25"),
+        ("?secret=a&HIDDEN", "an & in its secret"),
+        ("?secret=HIDDEN&secret=b", "secret= is repeated"),
+        ("?peers=a:1&peers=b:1", "separate the addresses with commas"),
+        ("?discover=a:1&discover=b:1", "separate the addresses with commas"),
+        ("?timeout=1&timeout=", "timeout= is repeated"),
+        ("?token_file=", "token_file has no value"),
+        ("?insecure", "insecure has no value"),
+        ("?tokenfile=", "perhaps for token_file="),
+        ("?path=/e", "takes no path="),
+        ("?prefix=a/?ttl=5", "ttl= would be a part of what precedes it"),
+        ("&ttl=5", "ttl= would be a part of what precedes it"),
+        ("?archive=old?ttl=5", "ttl= would be a part of what precedes it"),
+    ],
+)
+def test_a_mistake_in_a_url_is_refused(rest, why):
+    """The error says what to write instead, and shows no secret."""
+    with pytest.raises(ValueError, match=why) as caught:
+        parse_url("replidict:///d" + rest.replace("HIDDEN", HIDDEN))
+    assert HIDDEN not in str(caught.value)
 
 
 def test_a_correct_url_is_read_in_full_without_a_warning():
@@ -182,7 +191,6 @@ def test_the_dict_itself_warns_of_a_url(tmp_path, monkeypatch):
     "line",
     [
         "ReplidictCache('replidict://?connect=127.0.0.1:1&prefix=a/&secret=HIDDEN', prefix='b/')",
-        "ReplidictCache(connect='127.0.0.1:1', secret='HIDDEN', pickle='no')",
         "ReplicatedDict('replidict:///data?secret=HIDDEN').close()",
     ],
 )

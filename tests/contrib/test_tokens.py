@@ -6,7 +6,6 @@ import asyncio
 import re
 import traceback
 from contextlib import ExitStack, closing, suppress
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -252,16 +251,15 @@ def test_no_session_id_is_shown(node, tmp_path, caplog):
     assert session[:6] not in "".join(shown) + caplog.text
 
 
-@pytest.mark.parametrize(("level", "granted"), [(5, "other/"), (5, "a/"), (6, "a/")])
-def test_a_refusal_names_the_second_keys_if_they_are_needed(tmp_path, level, granted):
-    """At feature level 5, and for an entry stored at that level, the deadline is in a second key. `AccessDenied` then
-    names that key's prefix, too."""
-    with cluster(tmp_path, 1, secret=SECRET, options=replace(QUICK, max_feature_level=level), timeout=60) as (node,):
+def test_a_refusal_names_the_second_keys_if_they_are_needed(tmp_path):
+    """An entry that was stored at feature level 5 has its deadline in a second key. `AccessDenied` then names that
+    key's prefix, too."""
+    with cluster(tmp_path, 1, secret=SECRET, options=QUICK, timeout=60) as (node,):
         # Store an entry without a deadline of its own, and give its key a ttl, as an entry of level 5 has.
         assert ReplidictCache(node, prefix="a/").set("old", 1, 0) and node.expire(next(iter(node)), 600)
-        cache = ReplidictCache(url_with(node, tmp_path, node.create_token("app", write=[granted])), prefix="a/")
+        cache = ReplidictCache(url_with(node, tmp_path, node.create_token("app", write=["a/"])), prefix="a/")
         with pytest.raises(AccessDenied, match=r"needs write access to a/ and replidict\.expires/a/$"):
-            cache.set("new", 1, 600) if level == 5 else cache.get("old")
+            cache.get("old")
         close_all()
 
 
@@ -358,7 +356,7 @@ def test_a_call_runs_again_if_another_has_reconnected_first(node, tmp_path):
 
 
 def test_tooz_locks_need_no_rights_to_groups(node, tmp_path):
-    """A token for `tooz/locks/` alone is enough for tooz's locks, as it was with release 0.5.0."""
+    """A token for `tooz/locks/` alone is enough for tooz's locks."""
     coordinator = coordination.get_coordinator(
         url_with(node, tmp_path, node.create_token("a", write="tooz/locks/")), b"me"
     )

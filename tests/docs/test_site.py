@@ -88,7 +88,17 @@ def test_every_public_name_is_in_the_reference(module: ModuleType) -> None:
 
 def test_every_adapter_is_in_the_reference() -> None:
     """docs/reference/api shows each public class and function of `replidict.contrib`."""
-    shared_by_adapters = {"caching", "calls", "entries", "keys", "opened", "quota", "settings", "url_mistakes"}
+    shared_by_adapters = {
+        "caching",
+        "calls",
+        "entries",
+        "keys",
+        "old_deadlines",
+        "opened",
+        "quota",
+        "settings",
+        "url_mistakes",
+    }
     public = [
         f"replidict.contrib.{file.stem}.{name}"
         for file in (ROOT / "replidict" / "contrib").glob("*.py")

@@ -195,7 +195,8 @@ def test_an_error_at_any_statement(base: Path, kind: str) -> None:
             found = content_after_restart(left)
             missing = {key: found.get(key) for key, value in acknowledged.items() if found.get(key) != value}
             if missing:  # then the next command was committed, although that was not acknowledged
-                assert connection.struck_commit and when == "after", (connection.struck, missing)
+                is_after_commit = connection.struck.startswith("SELECT")  # which updates the high-water mark
+                assert is_after_commit or (connection.struck_commit and when == "after"), (connection.struck, missing)
         shutil.rmtree(path)
 
 
@@ -221,10 +222,10 @@ def test_a_failed_step_takes_nothing_from_what_has_gathered(base: Path) -> None:
 @pytest.mark.usefixtures("cached_checksums")
 @pytest.mark.parametrize("kind", ERRORS)
 def test_an_error_at_any_statement_of_an_install(base: Path, kind: str) -> None:
-    """If any statement fails while a snapshot is installed, the file contains either the old state (in format 2) or the
-    whole snapshot (in format 4).
+    """If any statement fails while a snapshot is installed, the file contains either the old state (in format 12) or
+    the whole snapshot (in format 14).
     """
-    source = raise_feature_level(Rig(base / "source"), 3)
+    source = raise_feature_level(Rig(base / "source"), 8)
     for number in range(30):
         source.put(f"new{number}", number)
     source.store.flush()
@@ -245,7 +246,7 @@ def test_an_error_at_any_statement_of_an_install(base: Path, kind: str) -> None:
         failed_statement = connection.struck
         connection.at = None
         rig.close()
-        assert (content_after_restart(path), format_of(path / FILE_NAME)) in (({"old": 1}, 2), (new, 4)), (
+        assert (content_after_restart(path), format_of(path / FILE_NAME)) in (({"old": 1}, 12), (new, 14)), (
             failed_statement
         )
         shutil.rmtree(path)

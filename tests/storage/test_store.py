@@ -218,10 +218,11 @@ def test_a_restart_replays_a_short_tail(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
+def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Changes all over a large dict are written to its table a few pages at a time, so no write waits for hundreds of
     them, nor for a checkpoint of many. A restart still has few entries to replay."""
     keys = 20_000
+    monkeypatch.setattr("replidict.storage.state.journal.DUE_ROWS", 0)  # as if the journal were full
     rng = random.Random(1)
     with open_rig(tmp_path) as node:
         node.perform(
@@ -392,10 +393,11 @@ def test_a_small_dict_is_written_as_a_whole(tmp_path: Path, keys: int, size: int
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("at_once", [1, 20])
-def test_a_write_waits_for_few_large_values(tmp_path: Path, at_once: int) -> None:
+def test_a_write_waits_for_few_large_values(tmp_path: Path, at_once: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Large values are written to the table about as fast as they arrive, so no write waits for many of them, and few
     gather in memory."""
     size = 256 * 1024
+    monkeypatch.setattr("replidict.storage.state.large_values.LARGE_BYTES", 2 * size)  # keeps them in their rows
     with open_rig(tmp_path) as node:
         for number in range(160 // at_once):
             before = node.store.applied.index

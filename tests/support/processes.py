@@ -216,6 +216,10 @@ class Process:
         """Use these options from the next start on."""
         self._config["options"] = options
 
+    def listen_at(self, address: str) -> None:
+        """Listen at another address than the node's own, from the next start on."""
+        self._config["discovery"] = {"listen": address}
+
     def protect(self, secret: str) -> None:
         """Use this secret from the next start on."""
         self._config["discovery"] = {"secret": secret}  # all releases pass these arguments on to the constructor
@@ -447,6 +451,18 @@ def leader(nodes: Iterable[Process]) -> Process:
 
     wait_until(agreed, "all nodes agree on a leader")
     return found[0]
+
+
+def wait_for_equal_digests(nodes: Sequence[Process]) -> None:
+    """Wait until the nodes report the same digest, for a state that includes all that they have applied so far."""
+    applied = max(node.status()["applied_index"] for node in nodes)
+
+    def agree() -> bool:
+        statuses = [node.status() for node in nodes]
+        are_recent = all(status["digest_index"] >= applied for status in statuses)
+        return are_recent and len({status["digest"] for status in statuses}) == 1
+
+    wait_until(agree, "the digests are equal")
 
 
 def equal_copies(nodes: list[Process]) -> dict[Any, Any]:

@@ -329,7 +329,7 @@ def test_a_failed_write_is_applied_with_the_operation_before_it(c: Cluster) -> N
     """The write may depend on that operation, as the save of a Django session does."""
     fail_next(c[0], OutcomeUnknown, applied=True)
     with pytest.raises(OutcomeUnknown):
-        set_if_present(c[0], "session/absent", {"session/absent": 1}, None, None, is_dated=False)
+        set_if_present(c[0], "session/absent", 1, None, None)
     assert "session/absent" not in c[0]
 
 

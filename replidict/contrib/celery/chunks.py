@@ -7,8 +7,8 @@ Rules:
 1. A program's message is refused if it is too large, and so is a retry that has outgrown the limit. But a worker's
    other messages have no caller who could send less, so their text is stored in chunks.
 2. The job is then a *stub*, which names the chunks. They are removed when the job is, or else when they expire.
-3. A consumer that can't read the chunks, such as release 0.7.0, gets the stub. As a task it has an unknown name, and as
-   a result of `rpc://` it is a failure. Either way, nobody waits for ever.
+3. If the chunks have expired, the consumer gets the stub. As a task it has an unknown name, and as a result of
+   `rpc://` it is a failure. Either way, nobody waits for ever.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ HEADER = "replidict_pieces"
 LIFETIME = 7 * 86_400.0
 """For how many seconds after its ETA a message's chunks are kept."""
 
-UNREADABLE = "this message was stored in pieces, which have expired or need replidict 0.8.0 or later"
+UNREADABLE = "this message was stored in pieces, which have expired"
 
 _is_callback = ContextVar("replidict.celery.is_callback", default=False)
 

@@ -10,7 +10,7 @@ Rules:
    session is that of the connection's token. A session never changes its owner, and its number is never used again.
 3. Commands are encoded anew, because nodes judge log entries by their first bytes. An operation with a key or value
    that no program could have encoded is replaced, so that it doesn't reach the log. So is one above the cluster's
-   feature level, which would stop the members of earlier releases.
+   feature level, which would stop the members that lack it.
 4. All processes of a token share an `Allowance` for what they make the node hold. One that asks for more is
    disconnected. Nothing is given back to the allowance until the process has read the answer.
 5. A full connection may hold several large values. So while a token has `BACKLOGS_MAX` of them, its other processes get

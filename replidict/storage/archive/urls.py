@@ -34,7 +34,7 @@ from typing_extensions import override
 
 from replidict.errors import StorageError
 from replidict.runtime.operating_system import path_in_url
-from replidict.runtime.paths import MOVE_DATA, expand_home, warn_if_remote
+from replidict.runtime.paths import MOVE_DATA, expand_home, refuse_remote
 from replidict.runtime.threads import clock
 from replidict.storage.archive.places import UNFINISHED, ArchivePlace, Folder
 from replidict.storage.damage import describe_error
@@ -90,7 +90,8 @@ def place_at(location: str | os.PathLike[str]) -> ArchivePlace:
     if not isinstance(location, str | os.PathLike) or not os.fspath(location):
         raise ValueError(f"an archive must be given as the path of a folder, or as a URL such as {_EXAMPLES}")
     if not is_url(location):
-        warn_if_remote(location, "the archive", f"give a URL such as {_EXAMPLES}. {MOVE_DATA}")
+        if not os.path.exists(location):  # what is already stored there can be read
+            _refuse_remote(location)
         return Folder(expand_home(location).absolute())
     url = os.fsdecode(location)
     if url.startswith("file://"):
@@ -112,12 +113,18 @@ def _warn(text: str) -> None:
     warnings.warn(f"{text}. {MOVE_DATA}", UserWarning, stacklevel=1)
 
 
+def _refuse_remote(location: object) -> None:
+    refuse_remote(location, "the archive", f"give a URL such as {_EXAMPLES}. {MOVE_DATA}")
+
+
 def upload_location(archive: str | os.PathLike[str], path: str | os.PathLike[str]) -> str:
     """Check `archive=` for the node in the directory `path`. Returns it in a form that any process can open. Raises the
     same errors as `place_at`."""
     place = place_at(archive)
     if not isinstance(place, Folder):
         return os.fsdecode(archive)
+    if not is_url(archive):
+        _refuse_remote(archive)
     if Path(os.path.abspath(place.path)).is_relative_to(os.path.abspath(absolute(path))):
         raise ValueError(f"archive={str(place)!r} would be lost with the node's directory: give a folder elsewhere")
     return str(place)

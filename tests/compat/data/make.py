@@ -34,7 +34,8 @@ from typing import Any
 
 import replidict
 
-HERE = Path(__file__).parent / replidict.__version__
+VERSION = getattr(replidict, "__version__", "0.1.0")
+HERE = Path(__file__).parent / VERSION
 IS_FROM_0_4 = hasattr(replidict.ReplicatedDict, "connect")
 IS_FROM_0_5 = hasattr(replidict, "Archive")
 IS_FROM_0_6 = hasattr(replidict, "Quota")
@@ -98,7 +99,7 @@ def fill(d: Any) -> None:
         d.sub("users/", type=User)["ann"] = ANN
     if IS_FROM_0_5:
         d.create_token("web", read="flags/", write="web/")
-    if IS_FROM_0_6:
+    if IS_FROM_0_6 and d.status().feature_level >= 6:
         d.set_quota("cache/", 5000, evict=True)
         d.set_quota("orders/", 5000)
         for number in range(10):
@@ -148,7 +149,7 @@ def main() -> None:
             fill(d)
             expected["closed"] = expected["snapshot"] = expected["backup"] = held(d)
             (root / "backup").mkdir()
-            d.backup(root / "backup" / f"{replidict.__version__}.db")
+            d.backup(root / "backup" / f"{VERSION}.db")
             opened: Any = d
             runner = getattr(opened, "_runner", None) or opened._host  # `_host` up to 0.4.0
             automatic = getattr(runner, "_automatic", None) or runner.parts.automatic  # `_automatic` up to 0.7.0

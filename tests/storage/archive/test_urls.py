@@ -181,7 +181,6 @@ def test_a_wrong_location_is_refused(tmp_path, monkeypatch, archive):
         ("memory://dict?token=sesame&token=b", "token= is repeated"),
         ("sftp://me:a@127.0.0.1/dict?password=sesame", "password= is ignored"),
         ("memory://dict?endpointurl=sesame", "Did you mean endpoint_url="),
-        ("me:sesame@vault:/dict", "looks remote.*sftp://user@host/dict"),
         ("file://vault/dict", "not on a host"),
         ("file:///dict?token=sesame", "takes no options"),
     ],

@@ -1,0 +1,136 @@
+"""A node, program or command from before 1.3.3 is refused. Both sides say why, and the cluster goes on."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from replidict import ReplicatedDict, ReplidictError, StorageError
+from replidict.api.internals import let_attach
+from replidict.version import OLDEST, THIS, Release
+from tests.compat.old_release import EARLIER_LEVELS, sources
+from tests.support.clusters import cluster, wait_until
+from tests.support.command import run
+from tests.support.internals import runner_of
+from tests.support.processes import ROOT, Process, equal_copies, leader, own_addresses, start_all
+
+pytestmark = pytest.mark.slow
+
+TOO_OLD = ["1.3.2", "0.6.0"]
+SHARES = pytest.mark.skipif(sys.platform == "win32", reason="earlier releases can't share a dict there")
+
+
+def refusal_of(release):
+    return (
+        f"runs replidict {release}, and replidict {THIS.version} works only with {OLDEST.version} and later: upgrade it"
+    )
+
+
+def test_the_version_decides():
+    """Releases are compared by their numbers, because many share a feature level."""
+    assert [version for version, level in EARLIER_LEVELS.items() if not Release(level, version).is_too_old] == ["1.3.3"]
+    assert not any(Release(7, version).is_too_old for version in ("1.3.10", "1.10.0", "2.0.0rc1", "10.0.0"))
+    assert all(Release(7, version).is_too_old for version in ("", "unknown", "1.3", "0.10.0"))
+
+
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("release", TOO_OLD)
+@pytest.mark.parametrize(
+    "program",
+    [
+        pytest.param("len(ReplicatedDict.connect(address, timeout=5))", id="connect"),
+        pytest.param("len(ReplicatedDict(path, share=True, timeout=5))", id="share", marks=SHARES),
+        pytest.param("ReplicatedDict(path + '-new', address=free, join=address, timeout=5)", id="join"),
+        pytest.param("main(['set', 'k', 'old', '--node', address])", id="command"),
+    ],
+)
+def test_an_old_program_is_refused(tmp_path, caplog, release, program):
+    """The program fails with the reason, and the node logs it. Its leader, members and data stay as they are."""
+    header = "import sys; from replidict import ReplicatedDict; path, address, free = sys.argv[1:]\n"
+    if program.startswith("main"):
+        header += f"from replidict.{'cli' if release == '1.3.2' else 'command'}.main import main\n"
+    with cluster(tmp_path, 1, timeout=60) as (node,):
+        let_attach(node)
+        node["k"] = "new"
+        before = node.status()
+        command = [sys.executable, "-c", header + program, runner_of(node).path, before.address, *own_addresses(1)]
+        done = subprocess.run(command, cwd=sources(release), capture_output=True, text=True, timeout=120, check=False)
+        assert done.returncode != 0 and refusal_of(release) in done.stderr, done.stderr
+        wait_until(lambda: refusal_of(release) in caplog.text, "the node has logged it", 10)
+        after = node.status()
+        assert (after.term, after.peers, after.level_waits_for, dict(node)) == (before.term, (), None, {"k": "new"})
+
+
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("release", TOO_OLD)
+def test_an_old_member_is_refused(tmp_path, capfd, release):
+    """A member that is upgraded past 1.3.3 and the old members name each other's release. The old ones go on without
+    it, until the upgraded ones are the majority."""
+    addresses = own_addresses(3)
+    nodes = [Process(tmp_path / f"n{n}", own, set(addresses) - {own}, timeout=60) for n, own in enumerate(addresses)]
+    try:
+        for node in nodes:
+            node.tree = sources(release)
+        start_all(nodes)
+        old_leader = leader(nodes)
+        old_leader.do("set", "k", 1)
+        equal_copies(nodes)
+        term = old_leader.status()["term"]
+        first, second = (node for node in nodes if node is not old_leader)
+        upgrade(first)
+        wait_until(lambda: refusal_of(release) in str(first.status()["waiting_for"]), "the new node says why", 30)
+        logged = []
+
+        def has_old_leader_logged():
+            logged.append(capfd.readouterr().err)
+            return re.search(rf"^{old_leader.address}: .*{refusal_of(release)}", "".join(logged), re.MULTILINE)
+
+        wait_until(has_old_leader_logged, "the old node says why", 30)
+        assert old_leader.do("increment", "k") == 2 and old_leader.status()["term"] == term
+
+        upgrade(second)
+        assert first.do("increment", "k") == 3
+        upgrade(old_leader)
+        assert equal_copies(nodes) == {"k": 3}
+    finally:
+        for node in nodes:
+            node.kill()
+
+
+def upgrade(node):
+    node.close()
+    node.tree = ROOT
+    node.start()
+
+
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("release", TOO_OLD)
+def test_an_old_node_is_refused(tmp_path, release):
+    """A program or command of this release names the node that has to be upgraded."""
+    (address,) = own_addresses(1)
+    node = Process(tmp_path, address)
+    node.tree = sources(release)
+    try:
+        node.start()
+        with pytest.raises(ReplidictError, match=f"{address} {refusal_of(release)}"):
+            ReplicatedDict.connect(address, timeout=2)
+        done = run(address, "set", "k", "v")
+        assert done.exit_code != 0 and refusal_of(release) in done.stderr
+        assert node.snapshot() == {}
+    finally:
+        node.kill()
+
+
+@SHARES
+@pytest.mark.exhaustive
+def test_a_shared_node_below_level_7_is_refused(tmp_path):
+    """A program of this release doesn't attach to it, and says to restart the programs."""
+    node = Process(tmp_path, on_open=[("replidict.api.internals", "let_attach")])
+    node.tree = sources("0.6.0")
+    try:
+        node.start()
+        with pytest.raises(StorageError, match=r"before 1\.3\.3.*stop all programs that share it"):
+            ReplicatedDict(tmp_path, share=True, timeout=60)
+    finally:
+        node.kill()
