@@ -276,7 +276,7 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
             ]
             connected["k"] = 0
             attached["k"] = 0
-            assert_waits_for(f"runs replidict {PREVIOUS}: upgrade")
+            assert_waits_for("runs an earlier release: upgrade")
 
             # Upgrade the nodes one by one. After each, all four programs can increment a counter.
             for number, node in enumerate(nodes):
@@ -495,8 +495,10 @@ def test_a_cluster_below_level_7_is_upgraded_node_by_node(make: Nodes) -> None:
     start_all(nodes)
     old_leader = leader(nodes)
     upgraded = next(node for node in nodes if node is not old_leader)
+    upgraded.close()
     upgraded.use_options()
-    upgrade(upgraded, kill=False)
+    upgraded.tree = ROOT
+    upgraded.start()
     old_leader.do("set", "k", 1)
     assert upgraded.do("get", "k", linearizable=True) == 1
     assert not upgraded.do("wait_ready", 0.5)
