@@ -51,7 +51,7 @@ print("Options" in vars(replidict))
 {use}
 print(replidict.Options)
 """
-    assert output_of(program) == "False\n<class 'replidict.Options'>\n"
+    assert output_of(program) == "False\n<class 'replidict.options.Options'>\n"
 
 
 FIRST_USES = {

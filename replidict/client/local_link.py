@@ -9,12 +9,14 @@ import socket
 from collections.abc import Callable
 from dataclasses import replace
 from math import inf
+from pathlib import Path
 
 from msgspec.structs import replace as replace_fields
 from typing_extensions import override
 
 from replidict.client.link import NodeLink, decoded
-from replidict.errors import ReplidictError, StorageError
+from replidict.client.rpc import Client, UnreachableError
+from replidict.errors import ReplidictError, StorageError, WrongRelease
 from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy.loop import LONGEST_PAUSE
 from replidict.messages import copy_messages as msg
@@ -23,6 +25,8 @@ from replidict.runtime.logging_thread import Logger
 from replidict.runtime.poller import make_poller
 from replidict.runtime.threads import clock
 from replidict.runtime.watchdog import Stuck, stuck_after
+from replidict.security import Security
+from replidict.signals import ignoring
 from replidict.status import Status
 from replidict.transport.framing import WireError
 from replidict.transport.unix import UnixConnection
@@ -38,6 +42,15 @@ REFUSED_PAUSE = 0.5
 
 FAILS_AGAIN = 60.0
 """If the node fails twice within this many seconds, this copy stops instead of looking for another node process."""
+
+
+def check_release(directory: Path, attached: msg.Attached, timeout: float) -> None:
+    """Raise `WrongRelease` if the node in a directory, which has sent this answer, runs a release before `OLDEST`."""
+    if attached.level < OLDEST.level:
+        raise WrongRelease(f"it runs a release of replidict before {OLDEST.version}")
+    if attached.level == OLDEST.level:  # several releases have that level, and only a client's handshake tells which
+        with ignoring(UnreachableError):
+            Client(str(directory), security=Security("plain"), timeout=timeout, at=directory).close()
 
 
 class LocalLink(NodeLink):
@@ -79,12 +92,7 @@ class LocalLink(NodeLink):
         return link
 
     def identify(self, attached: msg.Attached) -> None:
-        """Remember which node has accepted this process. Raises `StorageError` if its release is too old."""
-        if attached.level < OLDEST.level:
-            raise StorageError(
-                f"the shared node runs a release of replidict before {OLDEST.version}, which this one can't use: stop "
-                "all programs that share it, and then start them with this release"
-            )
+        """Remember which node has accepted this process."""
         self.cluster_id = attached.cluster_id
         self.node_id = attached.node_id
         self.address = attached.address

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple, NoReturn
 import msgspec
 
 from replidict.addresses import split_address
-from replidict.errors import AccessDenied, ReplidictError, SecurityError, received_class
+from replidict.errors import AccessDenied, ReplidictError, SecurityError, WrongRelease, received_class
 from replidict.messages.client_messages import Answer, Request, decode_answer, decode_request
 from replidict.messages.peer_messages import NUMBER_MAX, Lineage, Message, Number, Process, decode, encode
 from replidict.options import FRAME_MAX
@@ -191,6 +191,8 @@ def error_class(error: WireError) -> type[ReplidictError]:
     """Return the class of the error that a program gets for a failed handshake."""
     if error.code in _CREDENTIALS:
         return received_class(SecurityError.__name__, error.text)
+    if error.code == "version":
+        return WrongRelease
     return AccessDenied if error.code == "token" else ReplidictError
 
 

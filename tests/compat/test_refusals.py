@@ -123,14 +123,24 @@ def test_an_old_node_is_refused(tmp_path, release):
 
 
 @SHARES
-@pytest.mark.exhaustive
-def test_a_shared_node_below_level_7_is_refused(tmp_path):
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize(
+    ("release", "options", "why"),
+    [
+        ("1.3.2", {}, "Stop them all.*runs replidict 1.3.2"),
+        ("0.6.0", {}, "Stop them all.*before 1.3.3"),
+        ("1.3.3", {"max_feature_level": 6}, "Stop them all.*max_feature_level=6"),
+    ],
+)
+def test_an_old_shared_node_is_refused(tmp_path, release, options, why):
     """A program of this release doesn't attach to it, and says to restart the programs."""
-    node = Process(tmp_path, on_open=[("replidict.api.internals", "let_attach")])
-    node.tree = sources("0.6.0")
-    try:
-        node.start()
-        with pytest.raises(StorageError, match=r"before 1\.3\.3.*stop all programs that share it"):
+    program = (
+        "import sys; from replidict import Options, ReplicatedDict\n"
+        f"with ReplicatedDict(sys.argv[1], share=True, options=Options(**{options}), timeout=60) as d:\n"
+        "    print(len(d), flush=True); sys.stdin.read()"
+    )
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen([sys.executable, "-c", program, tmp_path], cwd=sources(release), **pipes) as old:
+        assert old.stdout.readline() == "0\n"
+        with pytest.raises(StorageError, match=why):
             ReplicatedDict(tmp_path, share=True, timeout=60)
-    finally:
-        node.kill()

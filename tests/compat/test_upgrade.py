@@ -487,7 +487,7 @@ def test_the_way_back_under_load(make: Nodes) -> None:
 @pytest.mark.exhaustive
 def test_a_cluster_below_level_7_is_upgraded_node_by_node(make: Nodes) -> None:
     """Under a leader of 1.3.3 that keeps level 5, an upgraded follower reads, but is not ready and refuses writes. It
-    says to upgrade the leader. As soon as an upgraded node leads, all nodes write."""
+    says to transfer the leadership. As soon as an upgraded node leads, all nodes write."""
     addresses = own_addresses(3)
     nodes = [make.new(PREVIOUS, own, set(addresses) - {own}) for own in addresses]
     for node in nodes:
@@ -502,7 +502,7 @@ def test_a_cluster_below_level_7_is_upgraded_node_by_node(make: Nodes) -> None:
     old_leader.do("set", "k", 1)
     assert upgraded.do("get", "k", linearizable=True) == 1
     assert not upgraded.do("wait_ready", 0.5)
-    with pytest.raises(Refused, match=r"NotCommitted: .*needs feature level 7.*has level 5.*upgrade the leader, too"):
+    with pytest.raises(Refused, match=r"NotCommitted: .*needs feature level 7.*has level 5.*transfer the leadership"):
         upgraded.do("set", "k", 2, timeout=0.5)
 
     old_leader.do("transfer_leadership", upgraded.address)

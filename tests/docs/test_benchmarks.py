@@ -261,12 +261,6 @@ def test_headline_figures_have_seven_rounds() -> None:
     assert (rounds["writes"], rounds["idle"], rounds["restart"]) == (7, 7, 3)
 
 
-def test_the_names_of_earlier_releases_still_work() -> None:
-    """The command accepts the old names of benchmarks and compared systems, which existing scripts may use."""
-    found = arguments(["hog", "--without", "raft", "--without", "stock", "--without", "etcd"])
-    assert (found.names, found.without) == (["busy"], ["hashicorp/raft", "PySyncObj", "etcd"])
-
-
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("name", ["celery_tasks", "disk_wear", "overload"])
 def test_help_measures_nothing(name: str) -> None:

@@ -19,6 +19,7 @@ from replidict.api.internals import let_attach
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import encode_key
 from replidict.local_copy.proposals import Write
+from replidict.local_copy.waiting import ANSWER_TIME
 from replidict.messages.copy_messages import VERSION, Attach
 from replidict.messages.peer_messages import encode
 from replidict.node import feature_level
@@ -145,6 +146,19 @@ def test_one_founder_with_a_limit_keeps_the_level_down(tmp_path: Path, monkeypat
                 assert d.status().feature_level == OLDEST.level and explanation in d.status().level_waits_for
         with open_member(tmp_path, addresses, 1):
             wait_until(lambda: first.status().feature_level == LEVEL, "the level has risen")
+
+
+@pytest.mark.slow
+def test_below_the_oldest_level_every_call_that_writes_names_the_level(tmp_path, monkeypatch, caplog) -> None:
+    """While a leader keeps the cluster below level 7, a node is not ready, and doesn't blame the majority."""
+    monkeypatch.setattr(feature_level.FeatureLevel, "_highest_possible", lambda self: 5)
+    why = "needs feature level 7, and the cluster has level 5"
+    with ReplicatedDict(tmp_path) as d:
+        assert not d.wait_ready(0.01)
+        with pytest.raises(NotCommitted, match=why):
+            d.set("k", 1, timeout=0.01)
+        assert not d.lock("x").acquire(timeout=ANSWER_TIME)
+        wait_until(lambda: why in caplog.text, "the lock has logged it")
 
 
 def test_a_limit_that_can_not_be_kept_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
