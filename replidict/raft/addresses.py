@@ -3,9 +3,9 @@
 The rest of the engine knows a member by its name (see `messages.member_names`), which a configuration ties to one node
 id. With `discover`, a directory may be opened at another address. That changes no name and no configuration.
 
-A name passes to another node only after its member was forgotten or removed. The entry that gives it away also renames
-the forgotten member, and a node takes its own name from the configuration in force. So a node that returns never counts
-as its successor. Since a stored vote names its candidate, a node doesn't repeat a vote in such a cluster.
+With `discover`, a name passes to another node only after its member was forgotten or removed. The entry that gives it
+away also renames the forgotten member, and a node takes its own name from the configuration in force. So a node that
+returns never counts as its successor. For `peers=`, see rule 7 of `raft.reconfiguration`.
 
 A node's *pins* are what it has stored about its peers by itself, such as their ids and latest addresses.
 

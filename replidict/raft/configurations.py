@@ -93,6 +93,10 @@ class MemberSet:
         """Whether `addresses` include more than half of the voters."""
         return len(self.voters.intersection(addresses)) * 2 > len(self.voters)
 
+    def has_other_node(self, name: str, node_id: str) -> bool:
+        """Whether the member with this name is known to be another node than the one with this id."""
+        return self.node_ids.get(name, node_id) != node_id
+
     def has_forgotten(self, node_id: str) -> bool:
         """Whether the node with this id was removed only because it was silent, so that it may come back."""
         return self.autopilot is not None and self.autopilot.find_forgotten(node_id) is not None
@@ -104,6 +108,11 @@ class MemberSet:
     def demoted(self, address: str) -> Self:
         """Return this configuration with a voter turned into a learner."""
         return replace(self, voters=self.voters - {address}, learners=self.learners | {address})
+
+    def replaced(self, name: str, node_id: str) -> Self:
+        """Return this configuration with another node in a member's place. That node is a learner, because it lacks the
+        member's votes and entries."""
+        return replace(self.demoted(name), node_ids={**self.node_ids, name: node_id})
 
     def without(self, address: str) -> Self:
         """Return this configuration without any record of the node at `address`."""

@@ -38,7 +38,7 @@ COPY_ADVICE = (
     "One of the two directories is a copy, for instance in a cloned machine, a disk snapshot or an overlapping "
     "deployment. This process has stopped, because two versions of one member would lose acknowledged writes. Keep "
     "the other one, and set this directory aside. If the other one is gone, start this node with a new directory. "
-    "Without discover=, remove the member from the cluster first, and use join="
+    "If it has join=, first remove the member from the cluster"
 )
 """What a process that stops as a duplicate tells its operator."""
 

@@ -90,6 +90,13 @@ class Links:
         else:
             self.changed = True  # try again in the next step
 
+    def is_running(self, name: str) -> bool:
+        """Whether the member with this name is this node, or is connected to this node or to one of its peers."""
+        state = self._state
+        if name == state.address:
+            return True
+        return any(name in peer.reach or (peer.address == name and peer.connected) for peer in state.peers.values())
+
     def down(self) -> dict[str, list[str]]:
         """Return, for each member, the members to which it has no connection. A connection counts as down if either end
         reports that. If neither end has reported, it counts as up. Thread-safe."""

@@ -112,7 +112,7 @@ class Survivors:
                 return StorageError(node.damage)
             if not node.identity.cluster_id:
                 return ReplidictError(
-                    f"{node.path} has no data: its node was still waiting to create or join a cluster with --discover. "
+                    f"{node.path} has no data: its node was still waiting to create or join a cluster. "
                     "Leave it out, and name only the directories of members. If no cluster was ever created, nothing "
                     "needs to be recovered: start the node again, and `replidict status` says what it is waiting for"
                 )

@@ -38,7 +38,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     """The cluster and the node to which a file belongs."""
 
     cluster_id: str
-    """Empty until a node with `discover=` has become a member."""
+    """Empty until a node with `peers=` or `discover=` has become a member."""
     node_id: str
     address: str
     """The address at which the node was last opened."""

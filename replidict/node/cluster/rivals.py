@@ -1,11 +1,13 @@
-"""Keeps a restored or recovered node with `discover=` from opening while its dict is running as another cluster.
+"""Keeps a restored or recovered node from opening while its dict is running as another cluster.
+
+The node looks at the addresses of its `peers=` or `discover=`.
 
 Rules:
 
 1. A *rival* is a node of another cluster that has the same origin, and a leader or no peers. So neither a cluster that
    empty nodes have created nor a leaderless survivor is one. Silence and failed lookups are no objection, because the
    other machines may be gone for good.
-2. A node that is neither in `discover=` nor among the other cluster's members is a drill, and has no rival.
+2. A node that is neither at one of those addresses nor among the other cluster's members is a drill, and has no rival.
 3. The node asks before it answers anybody, and again once it does. So of two nodes that start together, at least one
    sees the other. The one with the higher id gives up, and the other waits a moment for that.
 4. Until then, the node answers only requests for its status, and runs no helper thread. So a node that gives up has
@@ -43,7 +45,7 @@ def _may_have_majority(rival: Status) -> bool:
 
 
 class RivalCheck:
-    """Looks for rivals at the addresses of `discover=`, in the thread that opens the node."""
+    """Looks for rivals at the addresses of `peers=` or `discover=`, in the thread that opens the node."""
 
     def __init__(self, node: RaftNode, security: Security, source: Source, timeout: float) -> None:
         """The node's thread must not be running yet. `timeout` is the dict's."""
@@ -57,7 +59,7 @@ class RivalCheck:
         self._wait = min(Timeouts.of(state.options).handshake, timeout / 3)
         self._lookup: Call[None] | None = None
         self._addresses = frozenset[str]()  # of the other nodes
-        self._is_listed = False  # whether this node is in `discover=`
+        self._is_listed = False  # whether the source lists this node
 
     def run(self) -> None:
         """Raise `RemovedError` if there is a rival, unless it gives up or loses its majority within a moment."""
@@ -103,7 +105,7 @@ class RivalCheck:
         ):
             if (client.node_id, client.node_address) == self._id_and_address:
                 self._is_listed = True  # under another name
-            elif client.origin == self._origin:
+            elif client.lineage.origin == self._origin:
                 return client.request(GetStatusRequest).status
         return None
 

@@ -25,7 +25,7 @@ from replidict.errors import ReplidictError
 from replidict.fsm.state_machine import StateMachine
 from replidict.messages.client_messages import RepairQuestion, RepairVerdict
 from replidict.messages.peer_messages import AddMember, RemoveMember
-from replidict.raft.discovery.autopilot import CALL_VALID, NodeIdAt
+from replidict.raft.callbacks import CALL_VALID, NodeIdAt
 from replidict.raft.engine import Engine
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import Call
@@ -124,7 +124,7 @@ class RepairCoordinator:
     def _why_wait(self, question: RepairQuestion, name: str | None) -> str | None:
         """Return why the repair has to wait, or None. The old node must be down, the successor must answer the leader's
         call, and the others must be a majority. Returns an empty string while that call is in progress."""
-        if name is not None and self._is_running(name):
+        if name is not None and self._engine.links.is_running(name):
             return "it is still in touch with a node that has this directory's id, so this directory may be a copy"
         inquiry = self._inquiry(question)
         if not inquiry.call.done():
@@ -133,19 +133,6 @@ class RepairCoordinator:
             del self._inquiries[question.new_id, question.address]
             return why
         return None if self._has_majority_without(inquiry, name) else "it has no majority without this node"
-
-    def _is_running(self, name: str) -> bool:
-        """Whether the member with this name is this node, or is connected to this node or to one of its peers."""
-        state = self._state
-        if name == state.address:
-            return True
-        for peer in state.peers.values():
-            if peer.address == name:
-                if peer.connected:
-                    return True
-            elif peer.report is not None and name in peer.report.links:
-                return True
-        return False
 
     def _inquiry(self, question: RepairQuestion) -> _Inquiry:
         """Return the checks for the damaged node that asks: a call back to its address, and the last heartbeat round
