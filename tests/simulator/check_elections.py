@@ -65,6 +65,13 @@ class ElectionChecks:
                     f"{other.node.engine.state.term} for {left:.3f} s",
                 )
 
+    def stands(self, machine: Machine) -> None:
+        """Check that a node which asks for votes doesn't count itself as another node that has its name."""
+        assert machine.node is not None
+        members = machine.node.engine.state.members
+        if machine.member in members.voters and self._members.identity(members, machine.member) != machine.disk.node_id:
+            raise Violation("one vote", f"{machine.address} stands with the vote of another node: {members}")
+
     def vote_stored(self, machine: Machine, vote: schema.Vote) -> None:
         """Called just before a vote is committed on a node's disk."""
         known = disk_of(machine).shadow.vote

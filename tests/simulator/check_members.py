@@ -108,8 +108,11 @@ class MemberChecks:
         if machine.member not in members.voters:
             raise Violation("hand over first", f"{who}: it would not be a voter itself")
         for address in before.all & members.all:
-            if before.node_ids.get(address) not in (None, members.node_ids.get(address)):
-                raise Violation("identity", f"{who}: {address} would be another node")
+            is_other_node = before.node_ids.get(address) not in (None, members.node_ids.get(address))
+            if address in before.voters:  # the first configuration of an old cluster has no ids
+                is_other_node = self.identity(before, address) != self.identity(members, address)
+            if is_other_node and address in members.voters:
+                raise Violation("identity", f"{who}: another node would have the vote of {address}")
 
     def committed(self, index: int, term: int) -> None:
         """Called when an entry is committed."""
@@ -137,11 +140,22 @@ class MemberChecks:
         assert machine.node is not None
         engine = machine.node.engine
         members = engine.state.members
+        if machine.node.newcomer is not None:
+            return
+        if members.index == 0 and members.node_ids and members != self._committed[0]:
+            self._on_founding(machine, members)
         expected = self.by_log(engine.log)
         if members != expected and (members.index < expected.index or members not in self._committed):
             raise Violation(
                 "configuration", f"{machine.address} goes by {members}; its log, or what is committed, says {expected}"
             )
+
+    def _on_founding(self, machine: Machine, founders: MemberSet) -> None:
+        """Called when new nodes have created a cluster. An earlier one must not have committed anything."""
+        if self._terms:
+            raise Violation("one cluster", f"{machine.address} has created a second cluster: {founders}")
+        self._founders = dict(founders.node_ids)
+        self._committed = [founders]
 
     def left(self, machine: Machine) -> None:
         """Called when a node has stopped because it considers itself removed."""

@@ -27,10 +27,8 @@ from typing import Any
 from typing_extensions import override
 
 from replidict.local_copy.proposals import Write
-from replidict.messages.discovery_messages import Founding, NodeReport, Promises
-from replidict.messages.peer_messages import AddMember
+from replidict.messages.discovery_messages import NodeReport, Promises
 from replidict.options import Options
-from replidict.raft.configurations import MemberSet
 from replidict.raft.discovery.founding import Ask
 from replidict.storage.directory import InitialState, without_cluster
 from replidict.testing.simulator.loop import Violation
@@ -38,7 +36,8 @@ from replidict.testing.simulator.machine import Machine
 from tests.simulator.autopilot_scenarios import begin_closing
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.disk import POINTS, Fault, disk_of
-from tests.simulator.founding import Admitted, BoxSite, Host, Site
+from tests.simulator.founding import BoxSite, Host, Site
+from tests.simulator.hosts import MachineHost
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import put
 
@@ -53,82 +52,18 @@ HEALING = 60.0
 """How long the cluster may take to recover from them."""
 
 
-class EngineHost(Host):
-    """A machine of the simulator, with a real node."""
+class EngineHost(MachineHost):
+    """A machine with `discover=`."""
 
     site: EngineSite
 
     def __init__(self, site: EngineSite, address: str, *, voter: bool = True) -> None:
-        super().__init__(site, address, voter=voter)
-        self.machine = site.cluster.add(address, without_cluster(site.new_id(), Promises()))
-        self.machine.voter_count = site.voter_count
-        self.machine.voter = voter
-        self.machine.zone, self.machine.leader_priority = site.rng.choice(PLACES)
-        self.machine.on_start.append(self.begin_rounds)
-        self.machine.on_end.append(partial(site.revive, self))
-
-    @property
-    def newcomer(self):
-        return self.machine.node and self.machine.node.newcomer
-
-    @property
-    def node_id(self):
-        return self.machine.disk.node_id
-
-    @property
-    def is_running(self):
-        return self.machine.alive
-
-    @override
-    def start(self) -> None:
-        if not self.machine.alive and not self.machine.removed:
-            self.machine.start()
-
-    @override
-    def crash(self) -> None:
-        self.machine.crash(silently=self.site.rng.random() < 0.3)
-
-    @override
-    def wipe(self) -> None:
-        self.crash()
-        self.machine.replace_disk(without_cluster(self.site.new_id(), Promises()))
-
-    @override
-    def run(self, function: Callable[[], Any]) -> Any:
-        node = self.machine.node
-        newcomer = self.newcomer
-        before = newcomer and newcomer.report().promises
-        result = super().run(function)
-        self.machine.end_step()
-        if newcomer and self.machine.node is node:
-            self.machine.wake()
-            if self.newcomer is None or newcomer.report().promises != before:
-                self.site.at_risk(self)
-        return result
-
-    @override
-    def report(self, founding: Founding | None) -> NodeReport:
-        node = self.machine.node
-        if node.newcomer is not None:
-            return node.newcomer.answer(founding)
-        return NodeReport(self.node_id, self.address, node.store.member.identity.cluster_id)
-
-    @override
-    def admit(self, joiner: Host, answer: Admitted) -> None:
-        """As `ClusterAdmin.admit` does."""
-        node = self.machine.node
-        node_id = joiner.node_id
-
-        def on_verdict(verdict: str, why: str) -> None:
-            self.later(0.3, finish) if verdict == "done" else answer(why)
-
-        def finish() -> None:
-            members = node.engine.state.committed_members
-            if members.node_ids.get(joiner.address) == node_id:
-                answer(InitialState(node.store.member.identity.cluster_id, node_id, members.stored()))
-
-        change = AddMember(joiner.address, joiner.voter, node_id, self.site.voter_count)
-        node.call(lambda: node.engine.reconfiguration.ask(change, on_verdict))
+        machine = site.cluster.add(address, without_cluster(site.new_id(), Promises()))
+        machine.voter_count = site.voter_count
+        machine.voter = voter
+        machine.zone, machine.leader_priority = site.rng.choice(PLACES)
+        machine.on_end.append(partial(site.revive, self))
+        super().__init__(site, machine)
 
     @override
     def as_member(self) -> None:
@@ -186,18 +121,16 @@ class EngineSite(Site):
             self._known.add(node_id)
             self.enters(self.hosts[machine.address], InitialState(cluster_id, node_id, store.member.members))
             if cluster_id != self._created_cluster_id:
-                self._on_founding(cluster_id, MemberSet.of(0, store.member.members))
+                self._on_founding(cluster_id)
         self._in_force(machine)
 
-    def _on_founding(self, cluster_id: str, founders: MemberSet) -> None:
+    def _on_founding(self, cluster_id: str) -> None:
         if self._created_cluster_id is not None:
             left = self.entered[self._created_cluster_id].keys() & {host.node_id for host in self.hosts.values()}
             if left or self.cluster.checker.logs.highest_commit:
                 raise Violation("one cluster", f"{cluster_id} is created after {self._created_cluster_id}")
             self.counts["foundings superseded"] += 1
         self._created_cluster_id = cluster_id
-        self._members.cluster_created(dict(founders.node_ids))
-        self._members._committed = [founders]
 
     # -- faults --------------------------------------------------------------------------------------------------------
 

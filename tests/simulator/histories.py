@@ -12,6 +12,10 @@ a linearizable read. A step may end with an event:
     :s   all nodes compact their logs, so that whoever lacks entries needs a snapshot
 
 A story is not continued if it has failed, or if another one has led to the same situation, apart from the nodes' names.
+It also ends once every mounted directory lacks the data, because then no node can know that there was a cluster.
+
+Releases before 2.0 made every empty directory a founder at once, so two histories could arise. They must still never
+mix, so some searches create the first directories, or all of them, as those releases did.
 """
 
 from __future__ import annotations
@@ -26,24 +30,26 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
-from replidict.errors import ReplidictError
 from replidict.local_copy.reads import Read
-from replidict.messages.client_messages import StatusAnswer
+from replidict.messages.discovery_messages import Promises
 from replidict.messages.peer_messages import AddMember, RemoveMember
 from replidict.options import Options
-from replidict.runtime.threads import Call
+from replidict.storage.directory import InitialState, without_cluster
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Disk, Machine, World
+from replidict.testing.simulator.machine import World
 from tests.simulator.damaged_machine import compact
+from tests.simulator.hosts import PeerSite, Volume
 from tests.simulator.member_scenarios import request_change
 from tests.simulator.scenarios import put
 
 INVARIANTS = {
+    "second cluster": "a second cluster or history has begun, although a listed node has the data",
+    "left out": "a majority of the voters runs, and a node at a member's address can't write or has no vote",
+    "returned": "a node that was removed is a member again",
     "mixed": "a node has an acknowledged write, but not the writes that came before it",
     "erased": "a directory has lost an acknowledged write",
     "stale": "a linearizable read lacks a write that has just been acknowledged",
@@ -56,8 +62,8 @@ INVARIANTS = {
 
 OPTIONS = Options(snapshot_retain=0, election_timeout=1.0, heartbeat=0.3)
 
-SETTLE = 7.0
-"""Longer than a founder's first wait and an election, in simulated seconds."""
+SETTLE = 12.0
+"""Longer than an election and the replacement of two nodes, in simulated seconds."""
 
 Keys = tuple[str, ...]
 """Acknowledged keys, in the order in which they were written."""
@@ -72,8 +78,8 @@ class Search(NamedTuple):
     remounts: int = 1
     events: int = 0
     seed: int = 0
-    write_timeout: float | None = None
-    """If set, the last node of each step begins it with a pending write that has this timeout."""
+    old_directories: Literal["none", "first", "all"] = "none"
+    """Which directories a release before 2.0 has created. With "first", the nodes are upgraded after the first step."""
 
 
 SEARCHES = [
@@ -81,7 +87,11 @@ SEARCHES = [
     *(Search(founders=5, steps=3, remounts=0, seed=seed) for seed in range(3)),
     *(Search(wipes=1, remounts=0, events=1, seed=seed) for seed in range(3)),
     *(Search(seed=seed) for seed in range(3)),
-    Search(steps=3, events=1, write_timeout=1.2),
+    Search(wipes=3, remounts=2),
+    Search(old_directories="first"),
+    Search(steps=3, events=1, old_directories="first"),
+    Search(old_directories="all"),
+    Search(steps=3, remounts=0, events=1, old_directories="all"),
 ]
 
 
@@ -90,8 +100,11 @@ class Directory:
     """What was last seen in one directory of a founder."""
 
     name: str
-    disk: Disk
+    volume: Volume
     is_used: bool = False
+    cluster_id: str = ""
+    voters: dict[str, str | None] = field(default_factory=dict)  # their ids, by address
+    members: frozenset[str] = frozenset()
     keys: Keys = ()
     committed_terms: dict[int, int] = field(default_factory=dict)  # by index
     known_ids: frozenset[str] = frozenset()
@@ -120,8 +133,17 @@ class Story:
         self.addresses = [f"{host}-{name}:1" for host, name in zip(hosts, self.names, strict=True)]
         self.world = World(search.seed, self.addresses, OPTIONS, directory, keep_trace=1, shows_messages=False)
         self.machines = dict(zip(self.names, self.world.machines.values(), strict=True))
-        self.directories = {name: [Directory(name, machine.disk)] for name, machine in self.machines.items()}
+        self.site = PeerSite(self.world)
+        self.hosts = dict(zip(self.names, self.site.hosts.values(), strict=True))
+        for host in self.hosts.values():
+            host.machine.differs = True  # it may stop itself, which `_broken` reports
+            if search.old_directories == "none":
+                host.forget_volumes()
+            else:
+                host.machine.peers = []
+        self.directories = {name: [Directory(name, host.volumes[0])] for name, host in self.hosts.items()}
         """The last of each list is mounted."""
+        self.has_ended = False
         self.told: list[str] = []
         self._acknowledged: dict[str, Keys] = {}  # for each key, all keys up to it
         self._numbers = itertools.count()
@@ -129,26 +151,24 @@ class Story:
         self._cut: list[tuple[str, str]] = []
         self._met: set[tuple[Directory, Directory]] = set()  # the pairs that have met after they had forked
         self._teams: list[set[Directory]] = []  # those that have written in one step
-        for machine in self.machines.values():
-            machine.differs = True  # it may stop itself, which `_broken` reports
-            machine.status_at = partial(self._status_at, machine)
-
-    def _status_at(self, asker: Machine, address: str) -> Call[StatusAnswer]:
-        def answer() -> StatusAnswer:
-            node = self.world.machines[address].node
-            if node is None or (asker.address, address) in self._cut:
-                raise ReplidictError("no answer")
-            return StatusAnswer(1, node.status(), node.needs_leader)
-
-        call = Call(answer)
-        self.world.loop.after(0.01, call.run)
-        return call
+        self._gone: set[str] = set()  # the addresses whose removal was committed
 
     def _running(self) -> str:
         return "".join(name for name in self.names if self.machines[name].node)
 
     def _mounted(self, names: str) -> list[Directory]:
         return [self.directories[name][-1] for name in names]
+
+    def _every(self) -> list[Directory]:
+        return list(itertools.chain(*self.directories.values()))
+
+    def _is_upgraded(self) -> bool:
+        """Whether the nodes that start in this step behave as those of 2.0."""
+        return self.search.old_directories == "none" or (self.search.old_directories == "first" and len(self.told) > 1)
+
+    def _has_lost_all_data(self) -> bool:
+        has_data = {each for each in self._every() if each.keys}
+        return self._is_upgraded() and bool(has_data) and has_data.isdisjoint(self._mounted(self.names))
 
     def _wait(self, seconds: float, until: Callable[[], bool] | None = None) -> None:
         self.world.loop.run_until(self.world.loop.now + seconds, until)
@@ -162,9 +182,9 @@ class Story:
         self._partition(event if set(event) <= set(self.names) else "")
         self._start_only(nodes)
         started = self._running()
-        if self.search.write_timeout is not None:
-            self.machines[started[-1]].node.expect_write(self.search.write_timeout)
-            put(self.machines[started[-1]], 0)
+        self.has_ended = self._has_lost_all_data()
+        if self.has_ended:
+            return
         self._wait(0.05)
         self._wait(SETTLE, self._is_settled)
         writers = "".join(name for name in started if self._write(name))
@@ -189,21 +209,29 @@ class Story:
             if words.get(name) != name:
                 machine.crash()
         for name, word in words.items():
-            machine = self.machines[name]
+            host = self.hosts[name]
             directories = self.directories[name]
             if word.endswith("*"):
                 directories.append(directories.pop(-2))
             elif word.isupper():
-                directories.append(Directory(name, machine._new_disk(self.world.founding(self.addresses))))
-            if machine.node is None:
+                directories.append(Directory(name, host.new_volume(self._empty_directory())))
+            if not host.is_running:
                 directories[-1].is_used = True
-                machine.disk = directories[-1].disk
-                machine.start()
+                host.mount(directories[-1].volume)
+                host.machine.peers = sorted(self.addresses) if self._is_upgraded() else []
+                host.start()
+
+    def _empty_directory(self) -> InitialState:
+        if self._is_upgraded():
+            return without_cluster(self.world.new_identity(), Promises())
+        return self.world.founding(self.addresses)
 
     def _is_settled(self) -> bool:
-        """Whether all running nodes are connected to each other, and follow a leader."""
+        """Whether all running nodes are connected to each other, follow a leader, and vote."""
         states = [machine.node.engine.state for machine in self.machines.values() if machine.node]
         if self._cut or not all(state.leader for state in states) or not any(state.is_leader for state in states):
+            return False
+        if not all(state.votes_in(state.committed_members) for state in states):
             return False
         return all(sum(peer.connected for peer in state.peers.values()) == len(states) - 1 for state in states)
 
@@ -270,7 +298,9 @@ class Story:
         if not all(is_prefix(latest, keys) for keys in reads.values()):
             yield "stale"
         yield from self._check_meetings(running, {*writers, *reads})
-        if not self._cut:
+        if self.search.old_directories != "all":
+            yield from self._check_one_cluster(running, writers)
+        elif not self._cut:
             yield from self._check_progress(running, writers)
         self._teams.append(set(self._mounted(writers)))
 
@@ -284,11 +314,40 @@ class Story:
         log = engine.log
         members = engine.state.members
         directory.keys = keys
+        directory.cluster_id = engine.store.member.identity.cluster_id
+        directory.voters = {address: engine.state.node_id_of(address) for address in members.voters}
+        directory.members = members.all
+        if directory.cluster_id:
+            self._gone |= set(self.addresses) - engine.state.committed_members.all
         for index in range(log.start.index + 1, engine.state.commit_index + 1):
             directory.committed_terms[index] = log.term_at(index)
         directory.known_ids = frozenset({*engine.store.member.pins.node_ids.values(), *members.node_ids.values()})
         directory.position = log.last_term, log.last_index
-        directory.details = len(engine.roster.witnesses), len(members.all), log.start.index > 0
+        directory.details = len(engine.roster.witnesses), len(members.all), len(members.voters), log.start.index > 0
+
+    def _check_one_cluster(self, running: str, writers: str) -> Iterator[str]:
+        every = self._every()
+        if len({each.cluster_id for each in every} - {""}) > 1:
+            yield "second cluster"
+        if any(have_forked(*pair) for pair in itertools.combinations(every, 2)):
+            yield "second cluster"
+        latest = max(every, key=lambda each: each.position)
+        if self._gone & latest.members:
+            yield "returned"
+        present = {self.machines[name].address: name for name in running}
+        voters = [address for address in present if self._is_voter(present[address], latest)]
+        can_create = running == self.names and not any(each.cluster_id for each in every)
+        if not self._cut and (can_create or 2 * len(voters) > len(latest.voters)):
+            expected = {name for address, name in present.items() if can_create or address in latest.members}
+            if not all(name in writers and self._is_voter(name, latest) for name in expected):
+                yield "left out"
+
+    def _is_voter(self, name: str, latest: Directory) -> bool:
+        """Whether the mounted directory of this node votes in the configuration of the most advanced one."""
+        machine = self.machines[name]
+        if not self.directories[name][-1].cluster_id or machine.address not in latest.voters:
+            return False
+        return latest.voters[machine.address] in (None, machine.disk.node_id)
 
     def _check_meetings(self, running: str, serving: set[str]) -> Iterator[str]:
         for one, other in itertools.permutations(self._mounted(running), 2):
@@ -311,8 +370,7 @@ class Story:
 
     def _check_progress(self, running: str, writers: str) -> Iterator[str]:
         voters = set(self.names) - self._removed
-        every = itertools.chain(*self.directories.values())
-        if not any(have_forked(*pair) for pair in itertools.combinations(every, 2)):
+        if not any(have_forked(*pair) for pair in itertools.combinations(self._every(), 2)):
             intact = {name for name in voters & set(running) if len(self.directories[name]) == 1}
             if 2 * len(intact) > len(voters) and not intact <= set(writers):
                 yield "harmed"
@@ -388,16 +446,14 @@ class Story:
         return repr((
             [(name in running, name in self._removed, len(self.directories[name])) for name in order],
             [self._can_meet(one, other) for one, other in itertools.combinations(order, 2)],
-            [(each.is_used, bool(each.keys), each.details) for each in every],
-            [(other.disk.node_id in one.known_ids, is_prefix(one.keys, other.keys)) for one, other in pairs],
+            [(each.is_used, bool(each.cluster_id), bool(each.keys), each.details) for each in every],
+            [(other.volume.disk.node_id in one.known_ids, is_prefix(one.keys, other.keys)) for one, other in pairs],
             [one.position < other.position for one, other in pairs if have_forked(one, other)],
         ))  # fmt: skip
 
     def destroy(self) -> None:
         self.world.destroy()
-        for directories in self.directories.values():
-            for directory in directories:
-                directory.disk.destroy()
+        self.site.close()
 
 
 @contextmanager
@@ -422,7 +478,8 @@ def run_search(search: Search) -> tuple[int, list[str]]:
     for steps in pending:  # this list grows
         try:
             with story_after(steps, search) as story:
-                if len(story.told) < search.steps and (situation := story.situation()) not in seen:
+                may_go_on = len(story.told) < search.steps and not story.has_ended
+                if may_go_on and (situation := story.situation()) not in seen:
                     seen.add(situation)
                     pending += [f"{steps} {step}" for step in story.next_steps()]
         except Violation as violation:
@@ -435,10 +492,12 @@ def main() -> None:
     parser.add_argument("story", nargs="?")
     parser.add_argument("--founders", type=int, default=3, help="of the story")
     parser.add_argument("--seed", type=int, default=0, help="of the story")
+    parser.add_argument("--old-directories", choices=["none", "first", "all"], default="none", help="of the story")
     arguments = parser.parse_args()
     logging.disable(logging.CRITICAL)
     if arguments.story:
-        with story_after(arguments.story, Search(arguments.founders, seed=arguments.seed)) as story:
+        search = Search(arguments.founders, seed=arguments.seed, old_directories=arguments.old_directories)
+        with story_after(arguments.story, search) as story:
             for name, directories in story.directories.items():
                 print(name, *directories[-1].keys)
         return

@@ -3,14 +3,15 @@
 The cost of each check is proportional to what has changed.
 
 - Election safety: a term has one leader, and each voter has one vote in it. A vote is on disk before it is sent. A
-  leader has the votes of a majority of its configuration. Other votes don't count.
+  leader has the votes of a majority of its configuration. Other votes don't count, nor does that of another
+  directory at a voter's address.
 - Log matching: on every disk, an index and a term identify one command and one previous entry.
 - Leader completeness: a leader has every entry that was committed before its term.
 - State machine safety: an entry is committed when it is on the disks of a majority of the voters. The entry committed
   at an index never changes.
 - Membership: members change one at a time. A voter makes the change, starting from a committed configuration. Every
-  node uses the last configuration in its log. A replaced disk counts as a new member. Only removed nodes stop because
-  they are no longer members.
+  node uses the last configuration in its log. A replaced disk counts as a new member, and begins without a vote. Only
+  removed nodes stop because they are no longer members.
 - Never a live member evicted, and never weaker: see `check_autopilot`.
 - Determinism: nodes with the same applied index have the same state, including the order of keys and the sessions,
   whether they replayed the log or loaded the state.
@@ -239,6 +240,7 @@ class Checker(Observer):
             self.elections.term_stored(machine, message)
         elif kind is RequestVote:
             assert isinstance(message, RequestVote)
+            self.elections.stands(machine)
             if not message.pre:
                 self.elections.vote_sent(machine, message.term, machine.member)
         elif kind is VoteReply:

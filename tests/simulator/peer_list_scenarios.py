@@ -1,202 +1,267 @@
-"""Stories about mistakes in `peers=`. Each needs one condition of `node.founder_check` or `node.cluster.peer_lists`."""
+"""Scenarios in which nodes with `peers=` create a cluster, lose their directories and get them back (see
+`scenarios`)."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+from collections.abc import Callable
+from contextlib import closing
+from functools import wraps
 
-from replidict.fsm.autopilot_state import AutopilotState
-from replidict.messages.peer_messages import AppendEntries, RequestVote
-from replidict.node.founder_check import FIRST_WAIT
-from replidict.storage.directory import InitialState
-from replidict.storage.schema import Members
+from replidict.messages.peer_messages import AddMember, AppendEntries, RemoveMember, RequestVote
+from replidict.raft.configurations import MemberSet
 from replidict.testing.simulator.loop import Violation
-from tests.simulator.peer_lists import Site, address, addresses
+from replidict.version import OLDEST, THIS
+from tests.simulator.checked_cluster import Cluster
+from tests.simulator.hosts import PeerHost, PeerSite
+from tests.simulator.member_scenarios import complete_change, request_change
+from tests.simulator.scenarios import Scenario, leader, put, until
+
+LONG = 10.0
+"""Longer than a replacement or the creation of a cluster takes, in simulated seconds."""
 
 
-def _beside_an_old_node(site: Site) -> None:
-    site.open("a")
-    site.open("bc", "abc")
-    site.elect_nobody("bc")
+def with_peers(story: Callable[[Cluster, list[PeerHost]], None]) -> Scenario:
+    """Give the machines `peers=`. Their first directories are those of founders of 1.3.3 that have never run."""
+
+    @wraps(story)
+    def scenario(cluster: Cluster) -> None:
+        with closing(PeerSite(cluster)) as site:
+            story(cluster, list(site.hosts.values()))
+
+    return scenario
 
 
-def _without_entries(site: Site) -> None:
-    """Let `a` and `b` elect a leader, which gets no entry to the other one."""
-    site.network.filter = lambda sender, receiver, message: not isinstance(message, AppendEntries)
-    site.wait_until(lambda: any(site.node(name).engine.log.last_index for name in "ab"), "one of them leads")
+def _wait(cluster: Cluster, seconds: float = LONG) -> None:
+    cluster.loop.run_until(cluster.loop.now + seconds)
 
 
-def an_old_node_is_slow_to_answer(site: Site) -> None:
-    site.answer_time = 2.5
-    _beside_an_old_node(site)
+def _members(cluster: Cluster) -> MemberSet:
+    return cluster.checker.members.latest
 
 
-def a_founder_never_starts(site: Site) -> None:
-    site.open("ab", "abc")
-    site.elect("ab")
+def _write(cluster: Cluster, host: PeerHost, key: str) -> None:
+    write = put(host.machine, 0, filler=key, key=key)
+    until(cluster, lambda: write.answered and write.error is None, f"{key} is acknowledged")
 
 
-def an_old_node_is_restarted_with_the_new_ones(site: Site) -> None:
-    site.open("a")
-    site.crash("a")
-    site.open("bc", "abc")
-    site.wait(2.0)
-    site.open("a")
-    site.elect_nobody("bc")
+def _upgraded(cluster: Cluster, hosts: list[PeerHost]) -> list[PeerHost]:
+    """Let the founders elect a leader as they did before 2.0, and write a key. Returns them, the leader first."""
+    for host in hosts:
+        host.machine.start()
+    for host in hosts:
+        _write(cluster, host, f"first of {host.address}")
+    return sorted(hosts, key=lambda host: host.machine is not leader(cluster))
 
 
-def an_old_node_comes_back_late(site: Site) -> None:
-    site.open("b", "abc")
-    site.wait(5.0)
-    site.open("a")
-    site.cut("a", "c")
-    site.open("c", "abc")
-    site.elect_nobody("bc")
+def _await_vote(cluster: Cluster, host: PeerHost) -> None:
+    def votes() -> bool:
+        return host.address in _members(cluster).voters and cluster.checker.members.is_member(host.machine)
+
+    until(cluster, votes, f"{host.address} votes", 2 * LONG)
 
 
-def a_late_founder_is_needed(site: Site) -> None:
-    """It has asked a member of its own cluster, which then crashes before the two are connected."""
-    site.open("abc", "abcde")
-    site.elect("abc")
-    site.crash("bc")
-    site.network.refuse_between([frozenset(addresses("ad"))])
-    site.open("d", "abcde")
-    site.wait(1.0)
-    site.crash("a")
-    site.open("bc", "abcde")
-    site.elect("bcd")
+def _empty(host: PeerHost) -> None:
+    host.wipe()
+    host.start()
 
 
-def a_late_founder_restores_the_majority(site: Site) -> None:
-    site.open("ab", "abc")
-    site.elect("ab")
-    site.crash("b")
-    site.wait_until(lambda: not site.node("a").engine.state.is_leader, "the cluster needs an election")
-    site.open("c", "abc")
-    began = site.loop.now
-    site.elect("ac")
-    if site.loop.now - began >= FIRST_WAIT:
-        raise Violation("progress", "c has waited for b, although the cluster exists")
+def _stays_empty(cluster: Cluster, host: PeerHost, why: str) -> None:
+    """Check that a node without a cluster remains one, and says why."""
+    _wait(cluster)
+    if host.newcomer is None:
+        raise Violation("peers", f"{host.address} has become a member, although it should wait for {why}")
+    if why not in host.newcomer.waiting_for:
+        raise Violation("peers", f"{host.address} waits for {host.newcomer.waiting_for}, not for {why}")
 
 
-def a_member_is_slow_to_refuse_two_empty_founders(site: Site) -> None:
-    site.open("abc", "abc")
-    site.elect("abc")
-    site.network.refuse_between([frozenset(addresses("ab")), frozenset(addresses("ac"))])
-    site.wipe("b", "abc")
-    site.wipe("c", "abc")
-    site.node("b").expect_write(1.0)  # this ends only the wait for silent peers
-    site.wait(2.5)
-    if site.node("b").engine.state.term:
-        raise Violation("second cluster", "b and c have held an election before a could refuse them")
+def _claim(cluster: Cluster, asked: PeerHost, address: str) -> None:
+    """Keep asking for the place of a member, as a node that doesn't have its address. It must never get it."""
+    for _ in range(20):
+        request_change(asked.machine, AddMember(address, True, "impostor", in_place=True))
+        _wait(cluster, 0.3)
+    if address not in _members(cluster).voters:
+        raise Violation("peers", f"{address} has lost its vote to a node that has only claimed its address")
 
 
-def one_founder_has_a_typo(site: Site) -> None:
-    site.open("a", "bx")
-    site.open("bc", "abc")
-    site.elect("bc")
+# -- creating a cluster -----------------------------------------------------------------------------------------------
 
 
-def an_old_node_has_applied_nothing(site: Site) -> None:
-    site.open("ab", "ab")
-    _without_entries(site)
-    leader = next(name for name in "ab" if site.node(name).engine.log.last_index)
-    site.open("cd", leader + "cd")
-    site.elect_nobody("cd")
+@with_peers
+def an_empty_majority_waits(cluster: Cluster, hosts: list[PeerHost]) -> None:
+    """Two of three nodes lose their disks while the third is down."""
+    keeper, *others = _upgraded(cluster, hosts)
+    keeper.crash()
+    for host in others:
+        _empty(host)
+    _stays_empty(cluster, others[0], f"an answer from {keeper.address}")
 
 
-def an_old_node_has_an_empty_log(site: Site) -> None:
-    site.rewrite = lambda status: replace(status, log_entries=0)  # as after it has installed a snapshot
-    _beside_an_old_node(site)
+@with_peers
+def the_lists_differ(cluster: Cluster, hosts: list[PeerHost]) -> None:
+    """One node lists only one of the two others."""
+    first, second, _ = hosts
+    first.machine.peers = [first.address, second.address]
+    for host in hosts:
+        host.start()
+    for host in hosts:
+        _stays_empty(cluster, host, f"{first.address} has peers=[{first.address}, {second.address}]")
 
 
-def an_old_node_answers_and_crashes(site: Site) -> None:
-    _beside_an_old_node(site)
-    site.crash("a")
-    site.elect_nobody("bc")
+@with_peers
+def empty_founders_of_an_old_release_wait(cluster: Cluster, hosts: list[PeerHost]) -> None:
+    """Two of three founders were started with 1.3.3, and have never met."""
+    *started, missing = hosts
+    for host in started:
+        host.start()
+    _stays_empty(cluster, started[0], f"an answer from {missing.address}")
 
 
-def the_new_nodes_restart_while_the_old_one_is_down(site: Site) -> None:
-    _beside_an_old_node(site)
-    site.crash("a")
-    site.open("bc", "abc")
-    site.elect_nobody("bc")
+@with_peers
+def an_old_founder_that_has_voted_stays_a_member(cluster: Cluster, hosts: list[PeerHost]) -> None:
+    """It has elected a leader whose entries have not reached it, and is upgraded. The leader needs it."""
+    cluster.network.filter = lambda sender, receiver, message: not isinstance(message, AppendEntries)
+    for host in hosts[:2]:
+        host.machine.start()
+    until(cluster, lambda: leader(cluster) is not None, "a leader")
+    for host in hosts[:2]:
+        host.crash()
+    cluster.network.filter = None
+    for host in hosts[:2]:
+        host.start()
+    _write(cluster, hosts[0], "key")
 
 
-def an_old_node_is_emptied(site: Site) -> None:
-    _beside_an_old_node(site)
-    site.wipe("a", "bx")
-    site.elect("bc")
+# -- taking a member's place ------------------------------------------------------------------------------------------
 
 
-def an_old_node_was_listed_by_mistake(site: Site) -> None:
-    _beside_an_old_node(site)
-    site.open("bc", "bcd")
-    site.elect("bc")
+@with_peers
+def every_disk_is_lost_in_turn(cluster: Cluster, hosts: list[PeerHost]) -> None:
+    """The leader's disk is lost first. Each node gets the data and its vote back by itself."""
+    for host in _upgraded(cluster, hosts):
+        _empty(host)
+        _await_vote(cluster, host)
+        _write(cluster, host, host.address)
 
 
-def an_answer_arrives_during_an_election(site: Site) -> None:
-    site.open("a")
-    site.cut("a", "c")
-    site.network.filter = lambda sender, receiver, message: False
-    site.answer_time = 12.0
-    site.open("bc", "abc")
-    site.wait(4.0)
-    site.network.delay = (0.4, 0.4)
-    site.network.filter = lambda sender, receiver, message: sender == address("b") or type(message) is not RequestVote
-    site.network.slow[address("c"), address("b")] = 25.0  # the votes arrive after the answer
-    site.wait(14.0)
+@with_peers
+def the_third_founder_starts_after_the_upgrade(cluster: Cluster, hosts: list[PeerHost]) -> None:
+    """The cluster has never met it, so it might also be one that has voted, and then lost its disk."""
+    *founders, late = hosts
+    _upgraded(cluster, founders)
+    _empty(late)
+    _await_vote(cluster, late)
 
 
-def the_others_have_elected_a_leader(site: Site) -> None:
-    site.open("a")
-    site.cut("a", "cde")
-    site.open("bcde", "abcde")
-    site.elect("bcde")
-    leader = next(name for name in "cde" if site.node(name).engine.state.is_leader)
-    site.crash(leader)
-    site.elect("bcde".replace(leader, ""))
+@with_peers
+def a_removed_node_stays_out(cluster: Cluster, hosts: list[PeerHost]) -> None:
+    """Its request to be admitted has crossed its removal. It returns only after it was added again."""
+    first, _, removed = _upgraded(cluster, hosts)
+    removed.wipe()
+    complete_change(cluster, RemoveMember(removed.address))
+    request_change(first.machine, AddMember(removed.address, True, removed.node_id, in_place=True))
+    removed.start()
+    _stays_empty(cluster, removed, f"replidict add {removed.address}")
+    request_change(first.machine, AddMember(removed.address, True))
+    _await_vote(cluster, removed)
 
 
-def a_founder_that_has_voted_is_needed(site: Site) -> None:
-    """Meanwhile, a node of another cluster has taken the third address."""
-    site.open("ab", "abc")
-    _without_entries(site)
-    site.crash("ab")
-    site.network.filter = None
-    site.open("c")
-    site.open("ab", "abc")
-    site.elect("ab")
+@with_peers
+def a_read_replica_stays_one(cluster: Cluster, hosts: list[PeerHost]) -> None:
+    """It is added as a read replica, starts with `peers=`, and later loses its disk."""
+    *_, replica = _upgraded(cluster, hosts)
+    replica.crash()
+    complete_change(cluster, RemoveMember(replica.address))
+    complete_change(cluster, AddMember(replica.address, voter=False))
+    for _ in range(2):
+        _empty(replica)
+        _write(cluster, replica, replica.node_id)
+        _wait(cluster, 2.0)
+        if replica.address in _members(cluster).voters:
+            raise Violation("peers", f"the read replica {replica.address} has got a vote")
 
 
-def a_typo_is_corrected(site: Site) -> None:
-    site.open("a", "bx")
-    site.open("b", "abc")
-    site.wait(5.0)
-    site.open("a", "abc")
-    site.elect("ab")
+@with_peers
+def a_running_member_is_not_replaced(cluster: Cluster, hosts: list[PeerHost]) -> None:
+    """The leader's calls to the member's address reach an empty node, while the member is still connected."""
+    first, _, member = _upgraded(cluster, hosts)
+    cluster.answers_at[member.address] = "impostor"
+    _claim(cluster, first, member.address)
 
 
-def a_founder_that_has_voted_gets_another_list(site: Site) -> None:
-    site.open("ab", "abc")
-    _without_entries(site)
-    site.open("ab", "abd")
+@with_peers
+def a_claim_is_not_enough(cluster: Cluster, hosts: list[PeerHost]) -> None:
+    """A member is down, and a node on another machine was given its address by mistake."""
+    first, _, member = _upgraded(cluster, hosts)
+    member.crash()
+    _claim(cluster, first, member.address)
 
 
-def a_list_is_removed(site: Site) -> None:
-    site.open("a", "abc")
-    site.open("a")
+@with_peers
+def an_emptied_node_waits_for_an_upgraded_leader(cluster: Cluster, hosts: list[PeerHost]) -> None:
+    """Its request would reach the leader without `in_place`."""
+    for host in hosts:
+        host.machine.release = OLDEST
+    first, second, emptied = _upgraded(cluster, hosts)
+    for host in (second, emptied):
+        host.machine.release = THIS
+    second.crash()
+    cluster.network.filter = lambda sender, _, message: sender == first.address or type(message) is not RequestVote
+    second.start()
+    _write(cluster, second, "upgraded")
+    emptied.wipe()
+    _wait(cluster, 3.0)
+    emptied.site.hosts.pop(first.address)  # only the upgraded member answers, as if the leader listed no addresses
+    emptied.start()
+    _stays_empty(cluster, emptied, f"the leader {first.address} runs replidict {OLDEST.version}")
 
 
-def _keeps_its_cluster(site: Site, members: Members) -> None:
-    site.create("a", InitialState("its cluster", "", members))
-    site.open("a", "abd")
-    if site.cluster_ids[address("a")] != "its cluster":
-        raise Violation("promises", "a has left a cluster that counts on it")
+# -- a directory that returns -----------------------------------------------------------------------------------------
 
 
-def a_node_that_has_joined_gets_a_list(site: Site) -> None:
-    _keeps_its_cluster(site, Members(7, addresses("bc"), addresses("a")))
+@with_peers
+def two_directories_take_turns(cluster: Cluster, hosts: list[PeerHost]) -> None:
+    """A volume is not mounted, then it is, and so on. Each time, the directory lacks the latest write."""
+    first, _, host = _upgraded(cluster, hosts)
+    _empty(host)
+    for number in range(4):
+        _await_vote(cluster, host)
+        _write(cluster, first, f"key {number}")
+        host.mount(host.volumes[number % 2])
+        host.start()
+    _await_vote(cluster, host)
 
 
-def a_founder_with_discover_gets_a_list(site: Site) -> None:
-    _keeps_its_cluster(site, Members(0, addresses("abc"), [], autopilot=AutopilotState(3)))
+@with_peers
+def a_displaced_directory_is_not_the_only_voter(cluster: Cluster, hosts: list[PeerHost]) -> None:
+    """While a directory is away, its successor becomes the only voter. A read replica tells it so when it returns."""
+    replica, other, host = _upgraded(cluster, hosts)
+    _empty(host)
+    _await_vote(cluster, host)
+    for gone in (replica, other):
+        complete_change(cluster, RemoveMember(gone.address))
+        gone.wipe()
+    complete_change(cluster, AddMember(replica.address, voter=False))
+    replica.start()
+    _write(cluster, replica, "latest")
+    host.mount(host.volumes[0])
+    host.start()
+    until(cluster, lambda: host.machine.node.engine.state.is_displaced, "it knows that it is displaced")
+    _wait(cluster)
+
+
+@with_peers
+def a_displaced_directory_completes_no_majority(cluster: Cluster, hosts: list[PeerHost]) -> None:
+    """Only the leader and the directory's successor have a write. Both go down, and the directory returns."""
+    first, lagging, host = _upgraded(cluster, hosts)
+    _empty(host)
+    _await_vote(cluster, host)
+    _wait(cluster, 1.0)
+    lagging.crash()
+    _write(cluster, first, "latest")
+    first.crash()
+    host.mount(host.volumes[0])
+    host.start()
+    lagging.start()
+    _wait(cluster)
+    first.start()
+    _await_vote(cluster, host)

@@ -1,316 +1,231 @@
-"""Simulates mistakes in `peers=`: machines start with wrong, changed and removed lists, beside an older cluster.
+"""`python -m tests.simulator.peer_lists --seeds 1000`: the whole life of clusters that use `peers=`.
 
-`python -m tests.simulator.peer_lists --seeds 1000` runs more seeds than the tests do.
+Machines with the same list create a cluster, and write to it. Meanwhile they crash, are cut off or slowed down, start
+with an empty directory, and get any of their earlier directories back. Many faults strike in the middle of a
+replacement. Even a majority may lose its directories, but one machine always keeps a member's. No operator helps.
 
-Invariants:
+Besides the invariants of `invariants`, which count votes and entries by directory:
 
-- Second cluster: a new founder that has been told of another cluster's data neither votes nor stands, even after a
-  restart, until that address answers otherwise or leaves its list, or it has had a leader. No cluster is created that
-  lists an old member which is never down or cut off.
-- Promises: a node changes its cluster only if it has no term and is given another list. It keeps its id.
-- Progress: founders that have the same list get a leader, if they are a majority and no address is in another cluster.
+- There is only one cluster.
+- Once enough voters have their directories back, all machines vote, whichever directories the others have.
+- Every acknowledged write is on every machine in the end.
 """
 
 from __future__ import annotations
 
 import argparse
-import random
-from collections import defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import closing
 from functools import partial
-from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import Any
 
-from pysyncobj.node import Node
-from typing_extensions import override
-
-from replidict.errors import ReplidictError
-from replidict.messages.client_messages import StatusAnswer
-from replidict.messages.peer_messages import Message, RequestVote, VoteReply
-from replidict.node.cluster import peer_lists
-from replidict.node.founder_check import TAKEN
-from replidict.node.raft_node import RaftNode
+from replidict.local_copy.proposals import Write
 from replidict.options import Options
-from replidict.runtime.threads import Call
-from replidict.status import Status
-from replidict.storage.directory import InitialState, founded_by
-from replidict.storage.store import Store
+from replidict.raft.configurations import MemberSet
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine, Observer, World
-from replidict.testing.simulator.network import SimulatedConnection, SimulatedTransport
+from replidict.testing.simulator.machine import Machine
+from tests.simulator.checked_cluster import Cluster
+from tests.simulator.disk import POINTS, Fault, disk_of
+from tests.simulator.hosts import PeerHost, PeerSite
+from tests.simulator.run_under_faults import new_cluster
+from tests.simulator.scenarios import leader, put
 
-ELECTION_WAIT = 15.0
-"""How long founders have to elect a leader, in simulated seconds."""
+OPTIONS = Options(heartbeat=0.25, election_timeout=1.0, log_retain=10, scrub_bytes_per_second=0, snapshot_retain=0)
 
+FAULTS = 60.0
+"""For how many simulated seconds there are faults."""
 
-def address(name: str) -> str:
-    return f"{name}:1"
-
-
-def addresses(names: str) -> list[str]:
-    return sorted(map(address, set(names)))
-
-
-class _Transport(SimulatedTransport):
-    """Refuses the nodes of other clusters, as the handshake does."""
-
-    site: Site
-
-    @override
-    def _on_call(self, connection: SimulatedConnection, node: Node | None) -> None:
-        caller = connection.other(self.address)
-        if self.site.cluster_ids[caller] == self.site.cluster_ids[self.address]:
-            super()._on_call(connection, node)
-        else:
-            self._network.refuse(connection, caller, "cluster", "it belongs to another cluster")
+HEALING = 60.0
+"""How long the cluster may take to recover from them."""
 
 
-class _Machine(Machine):
-    @override
-    def _transport(self, *arguments: Any) -> SimulatedTransport:
-        transport = super()._transport(*arguments)
-        transport.__class__ = _Transport
-        transport.site = self.cluster
-        return transport
+class FaultySite(PeerSite):
+    """One seed. In a third of the seeds, the cluster was created by a release before 2.0."""
 
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
+        self.faulty = True
+        self.cluster = cluster
+        self.writes = dict[str, Write]()
+        self._members = cluster.checker.members
+        self._in_force = self._members.in_force
+        self._members.in_force = self._observe
+        self._with_data: set[str] = set()  # the ids of the directories that have stored an entry
+        self._last_change = 0  # the index of the latest configuration that any node has had in force
+        self._displaced: set[str] = set()
+        self._is_old = self.rng.random() < 1 / 3
+        for host in self.hosts.values():
+            host.machine.on_end.append(partial(self.revive, host))
 
-class _Question(Call[StatusAnswer]):
-    """Tells the checker when a founder reads the answer."""
-
-    on_read: Callable[[Status], None]
-
-    @override
-    def result(self, timeout: float | None = None) -> StatusAnswer:
-        answer = super().result(timeout)
-        self.on_read(answer.status)
-        return answer
-
-
-class _Checker(Observer):
-    def __init__(self, site: Site) -> None:
-        self._site = site
-        self.told: dict[str, set[str]] = defaultdict(set)
-        """For each machine, the addresses that have answered that they are in another cluster with data."""
-        self._led: set[str] = set()
-
-    def on_answer(self, asker: str, asked: str, status: Status) -> None:
-        has_data = status.log_entries or status.applied_index
-        if has_data and status.cluster_id != self._site.cluster_ids[asker]:
-            self.told[asker].add(asked)
-        else:
-            self.told[asker].discard(asked)
-
-    @override
-    def started(self, machine: Machine) -> None:
-        assert machine.node is not None
+    def _observe(self, machine: Machine) -> None:
+        """Replaces `MemberChecks.in_force`, which is called whenever a node has started or taken a step."""
         engine = machine.node.engine
-        self.told[machine.address] &= engine.peers.keys()
+        self._in_force(machine)
+        if engine.log.last_index:
+            self._with_data.add(machine.disk.node_id)
+        if engine.state.is_displaced:
+            self._displaced.add(machine.disk.node_id)
+        if engine.state.members.index > self._last_change:
+            self._last_change = engine.state.members.index
+            self._strike_during_change(engine.state.members)
 
-    @override
-    def stepped(self, machine: Machine) -> None:
-        assert machine.node is not None
-        engine = machine.node.engine
-        self.told[machine.address] -= {name for name, peer in engine.peers.items() if peer.connected}
-        if engine.state.leader is not None:
-            self.told[machine.address].clear()
-        cluster_id = engine.store.member.identity.cluster_id
-        if engine.state.is_leader and cluster_id not in self._led:
-            self._led.add(cluster_id)
-            if beside := engine.state.members.all & self._site.steady:
-                raise Violation("second cluster", f"{machine.address} has created one beside {sorted(beside)}")
+    # -- faults --------------------------------------------------------------------------------------------------------
 
-    @override
-    def sent(self, machine: Machine, receiver: str, message: Message) -> None:
-        votes = isinstance(message, VoteReply) and message.granted and not message.pre  # a pre-vote binds nobody
-        takes_part = votes or isinstance(message, RequestVote)
-        if takes_part and machine.node is not None:
-            self.stepped(machine)
-            if told := self.told[machine.address]:
-                raise Violation("second cluster", f"{machine.address} knows of {sorted(told)}, and sends {message}")
+    def _strike_during_change(self, members: MemberSet) -> None:
+        """Perhaps strike the leader, a learner or any machine, just after a configuration was appended."""
+        rng = self.rng
+        leading = leader(self.cluster)
+        targets = [rng.choice(sorted(self.hosts)), *sorted(members.learners), *([leading.address] if leading else [])]
+        if rng.random() < 0.5:
+            delay = rng.choice((0.0, 0.001, 0.05, 0.5))
+            self.loop.after(delay, partial(self._strike, self.hosts[rng.choice(targets)]))
 
-
-class Site(World):
-    """Machines with names of one letter. A list of peers is a string of such names."""
-
-    observer: _Checker
-
-    def __init__(self, seed: int, directory: Path) -> None:
-        super().__init__(seed, [], Options(), directory, observe=_Checker)
-        self.rng = random.Random(f"peer lists {seed}")
-        self.cluster_ids: dict[str, str] = {}
-        self.steady: set[str] = set()
-        """The old members that are never down or cut off."""
-        self.answer_time = 0.01
-        self.rewrite: Callable[[Status], Status] = lambda status: status
-
-    def node(self, name: str) -> RaftNode:
-        node = self.machines[address(name)].node
-        assert node is not None
-        return node
-
-    def create(self, name: str, beginning: InitialState) -> None:
-        """Give a machine a new directory."""
-        own = address(name)
-        beginning = beginning._replace(node_id=self.new_identity())
-        self.cluster_ids[own] = beginning.cluster_id
-        self.observer.told[own].clear()
-        if own in self.machines:
-            self.crash(name)
-            self.machines[own].replace_disk(beginning)
-            (self.machines[own].directory / TAKEN).unlink(missing_ok=True)
+    def _strike(self, host: PeerHost) -> None:
+        if not self.faulty:
+            return
+        rng = self.rng
+        kind = rng.choice(("wipe", "wipe", "remount", "remount", "partition", "slow", "crash", "crash in a write"))
+        others = [each for each in self.hosts.values() if each is not host]
+        may_lose = self.cluster.checker.logs.highest_commit and any(each.node_id in self._with_data for each in others)
+        unmounted = [volume for volume in host.volumes if volume.disk is not host.machine.disk]
+        if kind == "wipe" and may_lose:
+            self.wipe(host)
+        elif kind == "remount" and may_lose and unmounted:
+            self.note("returned directories", host.address)
+            host.mount(rng.choice(unmounted[-2:] if rng.random() < 0.7 else unmounted))
+        elif kind == "partition":
+            self.partition({host.address, *(address for address in self.hosts if rng.random() < 0.2)})
+        elif kind == "slow":
+            self.note("slow links", host.address)
+            link = tuple(rng.sample([host.address, rng.choice(others).address], 2))
+            self.cluster.network.slow[link] = rng.choice((100.0, 500.0))
+            self.loop.after(rng.uniform(1.0, 8.0), partial(self.cluster.network.slow.pop, link, None))
+        elif kind == "crash in a write":
+            self.note("crashes in a write", host.address)
+            disk_of(host.machine).fault = Fault(rng.choice(POINTS), 0, crash=True)
         else:
-            self.machines[own] = _Machine(self, own, beginning)
-            self.machines[own].status_at = partial(self.status_at, self.machines[own])
-            self.network.ends[own] = self.machines[own]
+            self.crash(host)
 
-    def open(self, names: str, peers: str = "") -> None:
-        """Start or restart these machines with this `peers=`, as `node.lifecycle.node_runner` does."""
-        for name in names:
-            founders = addresses(name + peers)
-            if address(name) not in self.machines:
-                self.create(name, founded_by(founders))
-            self.crash(name)
-            self._correct(self.machines[address(name)], founders)
-            self.machines[address(name)].start()
+    def _mount_voters(self, spared: str | None = None) -> None:
+        """Give the voters their directories back, except for the one at the address `spared`."""
+        latest = self._members.latest
+        for address in sorted(latest.voters - {spared}):
+            host = self.hosts[address]
+            node_id = self._members.identity(latest, address)
+            if host.node_id != node_id:
+                host.mount(next(volume for volume in host.volumes if volume.disk.node_id == node_id))
 
-    def _correct(self, machine: Machine, founders: list[str]) -> None:
-        with closing(machine.disk.connect()) as connection:
-            store = Store(connection, machine.disk.uri, log_retain=0)
-            peer_lists.take_correction(store, machine.address, founders)
-        has_changed = store.member.identity.cluster_id != self.cluster_ids[machine.address]
-        self.cluster_ids[machine.address] = store.member.identity.cluster_id
-        term = store.member.term
-        if has_changed and (term or len(founders) == 1):
-            raise Violation("promises", f"{machine.address} has left its cluster for {founders}, in term {term}")
-        if store.member.identity.node_id != machine.disk.node_id:
-            raise Violation("promises", f"{machine.address} has another id now")
+    def _end_outages(self) -> None:
+        """From time to time, give the voters their directories back if there is no leader, so that the seed goes on."""
+        if self.faulty:
+            if leader(self.cluster) is None and self.cluster.checker.logs.highest_commit:
+                self._mount_voters()
+            self.loop.after(self.rng.uniform(5.0, 15.0), self._end_outages)
 
-    def wipe(self, name: str, peers: str) -> None:
-        """Start a machine with an empty directory."""
-        self.create(name, founded_by(addresses(name + peers)))
-        self.open(name, peers)
+    # -- the run -------------------------------------------------------------------------------------------------------
 
-    def crash(self, names: str) -> None:
-        for name in names:
-            self.machines[address(name)].crash()
+    def _write(self, host: PeerHost) -> Write:
+        key = f"key {len(self.writes)}"
+        self.writes[key] = put(host.machine, len(self.writes), key=key)
+        return self.writes[key]
 
-    def cut(self, names: str, others: str) -> list[tuple[str, str]]:
-        """Block the links between two groups, and return them."""
-        links = [(one, other) for one in addresses(names) for other in addresses(others)]
-        links += [(other, one) for one, other in links]
-        self.network.block(links)
-        return links
+    def _keep_writing(self) -> None:
+        if self.faulty:
+            if (host := self.rng.choice(list(self.hosts.values()))).is_running:
+                self._write(host)
+            self.loop.after(self.rng.uniform(0.0, 0.6), self._keep_writing)
 
-    def status_at(self, asker: Machine, asked: str) -> Call[StatusAnswer]:
-        def answer() -> StatusAnswer:
-            machine = self.machines.get(asked)
-            if machine is None or machine.node is None or self.network.blocked[asker.address, asked]:
-                raise ReplidictError("no answer")
-            return StatusAnswer(1, self.rewrite(machine.node.status()), machine.node.needs_leader)
+    def _create_cluster(self) -> None:
+        if self._is_old:
+            self._create_old_cluster()
+            return
+        for host in self.hosts.values():
+            host.forget_volumes()
+            self.loop.after(self.rng.uniform(0.0, 2.0), host.start)
 
-        def arrive() -> None:
-            question.run()
+    def _create_old_cluster(self) -> None:
+        """Let the founders elect a leader as they did before 2.0. The last one may start only after the upgrade."""
+        founders = list(self.hosts.values())[: len(self.hosts) - self.rng.randint(0, 1)]
+        for host in founders:
+            host.machine.start()
+        self._await(lambda: None if self.cluster.checker.logs.highest_commit else "the founders have no leader")
+        for host in self.hosts.values():
+            self.loop.after(self.rng.uniform(0.0, 5.0), host.start)
 
-        question = _Question(answer)
-        question.on_read = partial(self.observer.on_answer, asker.address, asked)
-        self.loop.after(self.answer_time * self.rng.uniform(0.5, 1.0), arrive)
-        return question
+    def _unsettled(self) -> str | None:
+        latest = self._members.latest
+        for host in self.hosts.values():
+            if not host.is_running or host.newcomer or not self._members.is_member(host.machine):
+                return f"{host.address} is not a member: {host.is_running and host.machine.node.waiting_for}; {latest}"
+        return None if latest.voters == self.hosts.keys() else f"the members are {latest}"
 
-    def wait(self, seconds: float) -> None:
-        self.loop.run_until(self.loop.now + seconds)
+    def _await(self, missing: Callable[[], str | None]) -> None:
+        deadline = self.loop.now + HEALING
+        while (what := missing()) is not None:
+            if self.loop.now > deadline:
+                raise Violation("progress", f"{HEALING} s after the last fault, {what}")
+            self.loop.run_until(self.loop.now + 0.5)
 
-    def wait_until(self, condition: Callable[[], object], what: str) -> None:
-        self.loop.run_until(self.loop.now + ELECTION_WAIT, lambda: bool(condition()))
-        if not condition():
-            raise Violation("progress", f"waited in vain until {what}")
+    def _recover(self) -> None:
+        """End all faults, and give just enough voters their directories back."""
+        for host in self.hosts.values():
+            for volume in host.volumes:
+                volume.disk.fault = None
+        self.cluster.network.heal()
+        self.heal()
+        self.loop.run_until(self.loop.now + 10.0)
+        latest = self._members.latest
+        can_spare_one = len(latest.voters) >= 3 and self._last_change == latest.index
+        self._mount_voters(self.rng.choice(sorted(latest.voters)) if can_spare_one else None)
+        self._await(self._unsettled)
 
-    def elect(self, names: str) -> None:
-        """Wait until these machines have the same leader, and have applied its first entry."""
+    def run(self) -> None:
+        """Run the seed. Raises `Violation`."""
+        rng = self.rng
+        self._create_cluster()
+        for _ in range(rng.choice((5, 10, 20))):
+            self.loop.after(rng.uniform(0.0, FAULTS), partial(self._strike, rng.choice(list(self.hosts.values()))))
+        self._keep_writing()
+        self._end_outages()
+        self.loop.run_until(FAULTS)
+        self._recover()
+        last = [self._write(host) for host in self.hosts.values()]
+        self._await(lambda: None if all(write.answered for write in last) else "a write is not answered")
+        acknowledged = [key for key, write in self.writes.items() if write.answered and write.error is None]
+        engines = [host.machine.node.engine for host in self.hosts.values()]
+        self._await(lambda: "the logs differ" if len({each.state.last_applied for each in engines}) > 1 else None)
+        for engine in engines:
+            if lost := [key for key in acknowledged if engine.machine.find(key) is None]:
+                raise Violation("durability", f"{engine.address} lacks the acknowledged writes {lost}")
+        self.counts["acknowledged writes"] += len(acknowledged)
+        self.counts["changes of the members"] += self._members.changes
+        self.counts["displaced directories"] += len(self._displaced)
 
-        def agree() -> bool:
-            states = [self.node(name).engine.state for name in names]
-            leaders = {state.leader for state in states}
-            return len(leaders) == 1 and leaders <= set(addresses(names)) and all(s.committed_in_term for s in states)
 
-        self.wait_until(agree, f"{names} have a leader")
-
-    def elect_nobody(self, names: str) -> None:
-        self.wait(8.0)
-        if any(self.node(name).engine.state.term for name in names):
-            raise Violation("second cluster", f"{names} have held an election")
-
-
-@contextmanager
-def new_site(seed: int = 0) -> Iterator[Site]:
-    with TemporaryDirectory() as directory:
-        site = Site(seed, Path(directory))
+def simulate(seed: int) -> Counter[str]:
+    """Run one seed, and return what happened how often. A `Violation` gets the end of the trace as a note."""
+    with new_cluster(seed, 5 if seed % 4 == 3 else 3, OPTIONS) as cluster, closing(FaultySite(cluster)) as site:
         try:
-            yield site
+            site.run()
+        except Violation as violation:
+            again = f"again: python -m tests.simulator.peer_lists --start {seed} --seeds 1"
+            violation.add_note("\n".join([*[line for line in site.trace.lines() if " send " not in line][-80:], again]))
+            raise
         finally:
-            site.destroy()
+            site.faulty = False
+        return site.counts
 
 
-def run_seed(site: Site) -> None:
-    """Make random mistakes, with crashes and partitions. Then correct them. Raises `Violation`."""
-    rng = site.rng
-    names = "".join(rng.sample("abcde", rng.choice((3, 3, 4, 5))))
-    old = names[: rng.choice((0, 1, len(names) // 2))]
-    new = names[len(old) :]
-    if old:
-        site.open(old, old)
-        site.elect(old)
-    steady = old[: rng.randint(0, 1)]
-    site.steady = set(addresses(steady))
-    site.answer_time = rng.choice((0.01, 0.3, 2.0))
-    for _ in range(rng.randint(4, 16)):
-        _make_a_mistake(site, names, old, steady)
-        site.wait(rng.choice((0.0, 0.3, 1.5, 5.0)) * rng.random())
-    site.wait(4.0)
-    site.network.heal()
-    site.steady = set()
-    # Whoever has data or a term keeps its members, so its operator gives it an empty directory.
-    site.open("".join(name for name in new if address(name) not in site.machines), names)
-    site.open(names, names)
-    right = founded_by(addresses(names)).cluster_id
-    for name in names:
-        if site.cluster_ids[address(name)] != right:
-            if not site.node(name).engine.state.term:
-                raise Violation("progress", f"{name} has not taken the corrected list")
-            site.wipe(name, names)
-    site.elect(names)
-
-
-def _make_a_mistake(site: Site, names: str, old: str, steady: str) -> None:
-    rng = site.rng
-    unsteady = [name for name in names if name not in steady]
-    name = rng.choice(unsteady)
-    exists = address(name) in site.machines
-    dice = rng.random()
-    if exists and dice < 0.15:
-        site.crash(name)
-    elif exists and (dice < 0.3 or name in old):
-        site.open(name)
-    elif dice < 0.4:
-        links = site.cut(name, rng.choice(unsteady))
-        site.loop.after(rng.uniform(0.5, 8.0), partial(site.network.unblock, links))
-    elif dice < 0.8:
-        site.open(name, names)
-    else:
-        others = [other for other in names + "xy" if other != name]
-        site.open(name, "".join(rng.sample(others, rng.randint(1, len(names) - 1))))
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.simulator.peer_lists", description=__doc__)
+    parser.add_argument("--seeds", type=int, default=100, help="how many seeds to run")
+    parser.add_argument("--start", type=int, default=0, help="the first seed")
+    options = parser.parse_args()
+    counts = sum(map(simulate, range(options.start, options.start + options.seeds)), Counter[str]())
+    print(f"{options.seeds:,} seeds: " + ", ".join(f"{count:,} {what}" for what, count in counts.most_common()))
+    print(f"{time.process_time() / options.seeds:.3f} s of CPU a seed")
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--start", type=int, default=0)
-    parser.add_argument("--seeds", type=int, default=100)
-    arguments = parser.parse_args()
-    for seed in range(arguments.start, arguments.start + arguments.seeds):
-        with new_site(seed) as each:
-            try:
-                run_seed(each)
-            except Violation as violation:
-                raise SystemExit(f"seed {seed}: {violation}") from None
-    print(f"{arguments.seeds} seeds have passed")
+    main()

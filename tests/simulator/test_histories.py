@@ -1,4 +1,5 @@
-"""Two histories of a cluster never mix, in whatever order its founders are started, stopped and wiped."""
+"""In whatever order the nodes with `peers=` are started, stopped and wiped, no second cluster begins, and two histories
+that an earlier release has begun never mix."""
 
 from __future__ import annotations
 
@@ -23,8 +24,9 @@ def replaced(replacements: Replacements) -> Iterator[None]:
 
 
 def run_story(steps: str) -> None:
-    """Run a sequence of steps. This raises `Violation` if an invariant breaks."""
-    with story_after(steps, Search()):
+    """Run a sequence of steps with the founders of a release before 2.0. This raises `Violation` if an invariant
+    breaks."""
+    with story_after(steps, Search(old_directories="all")):
         pass
 
 
@@ -33,15 +35,17 @@ def run_story(steps: str) -> None:
 @pytest.mark.parametrize(
     "search",
     [
-        Search(steps=3, wipes=1, remounts=0),
+        Search(steps=3, wipes=2, remounts=0),
         Search(steps=4, wipes=1, remounts=0),
         Search(steps=3, seed=1),
         Search(steps=2, remounts=0, events=1, seed=2),
         Search(founders=5, steps=2, wipes=3, remounts=0),
+        Search(steps=3, remounts=0, old_directories="first"),
+        Search(steps=3, old_directories="all"),
     ],
-    ids=["short", "one lost disk", "remounts", "events", "five founders"],
+    ids=["short", "one lost disk", "remounts", "events", "five founders", "upgraded", "old founders"],
 )
-def test_histories_never_mix(search: Search) -> None:
+def test_no_order_creates_a_second_cluster_or_mixes_histories(search: Search) -> None:
     """No short sequence of starts, stops and wiped disks breaks an invariant. `python -m tests.simulator.histories`
     tries longer ones.
     """

@@ -70,6 +70,7 @@ class SimulatedHello(NamedTuple):
     address: str
     last_index: int = 0
     lineage: Lineage = Lineage()
+    cluster_id: str = ""
 
 
 class Channel:
@@ -489,7 +490,10 @@ class SimulatedTransport(Transport):
     @property
     def hello(self) -> SimulatedHello:
         """What the node says about itself now."""
-        return self._hello._replace(last_index=self.engine.last_index(), lineage=self.engine.lineage())
+        cluster_id = self._store.member.identity.cluster_id
+        return self._hello._replace(
+            last_index=self.engine.last_index(), lineage=self.engine.lineage(), cluster_id=cluster_id
+        )
 
     @override
     def addNode(self, node: Node) -> None:
@@ -505,7 +509,7 @@ class SimulatedTransport(Transport):
             self._onNodeDisconnected(node)
 
     def enter(self, cluster_id: str) -> None:
-        """Do nothing: simulated handshakes don't name a cluster."""
+        """Do nothing: `hello` takes the cluster's id from the store."""
 
     def leave(self) -> None:
         """Close the connections to all nodes."""
@@ -596,8 +600,8 @@ class SimulatedTransport(Transport):
         """Process a connection attempt by another node."""
         event: Event = ("call", connection, b"")
         connection.hellos[self.address] = self.hello
-        if not self._store.member.identity.cluster_id:
-            self._network.refuse(connection, connection.other(self.address), "early", "it is not a member yet")
+        if self._hello_of_peer(connection).cluster_id != self._store.member.identity.cluster_id:
+            self._network.refuse(connection, connection.other(self.address), "cluster", "it is not in that cluster")
         elif node is None:
             self._ask_for_members(event)
         elif self._admits(event):

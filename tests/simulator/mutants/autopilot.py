@@ -9,6 +9,7 @@ import msgspec
 
 from replidict.fsm.autopilot_state import AutopilotState
 from replidict.raft import reconfiguration
+from replidict.raft.callbacks import Callbacks
 from replidict.raft.configurations import MemberSet
 from replidict.raft.discovery import autopilot, votes
 from replidict.raft.discovery.autopilot import Autopilot
@@ -228,12 +229,7 @@ def replace_only_the_disconnected() -> Replacements:
 @mutant("autopilot 5", scenario=scenarios.a_newcomer_claims_an_address)
 def call_the_newcomer_back() -> Replacements:
     """A node that only claims a member's address evicts that member."""
-    original = autopilot.replace_disk
-    yield (
-        autopilot,
-        "replace_disk",
-        lambda members, address, node_id, _, may_move: original(members, address, node_id, node_id, may_move),
-    )
+    yield Callbacks, "obstacle", lambda self, address, node_id: None
 
 
 @mutant("autopilot 6", scenario=scenarios.voter_count_binds_every_leader)

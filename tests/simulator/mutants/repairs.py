@@ -11,6 +11,7 @@ from replidict.node.repair import steps
 from replidict.node.repair.leader import RepairCoordinator
 from replidict.raft import divergence, install_snapshot
 from replidict.raft.engine import Engine
+from replidict.raft.links import Links
 from replidict.raft.roster import Roster
 from tests.simulator import repair_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
@@ -65,7 +66,7 @@ def call_the_damaged_node_back() -> Replacements:
 @mutant("repair leader 3", scenario=scenarios.a_damaged_copy_expels_nobody)
 def replace_no_running_node() -> Replacements:
     """A damaged copy expels the healthy original."""
-    yield RepairCoordinator, "_is_running", lambda *_: False
+    yield Links, "is_running", lambda *_: False
 
 
 @mutant("repair leader 4", scenario=scenarios.a_late_question_spares_the_successor)
