@@ -198,9 +198,9 @@ class Status:
 
     other_cluster: tuple[str, ...] = ()
     """Normally empty. The addresses at which this node has recently met a second cluster: one that `discover` has
-    found, one that founders have created after they were started with empty directories, or the one from which this
-    node was recovered by mistake. The two share no writes, and an operator has to choose one. A node that is not a
-    member yet lists the addresses of both."""
+    found, one that emptied founders have created before 2.0, or the one from which this node was recovered by
+    mistake. The two share no writes, and an operator has to choose one. A node that is not a member yet lists the
+    addresses of both."""
 
     zone: str | None = None
     """The `zone` with which this node was opened."""

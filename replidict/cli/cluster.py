@@ -196,11 +196,11 @@ def _member_row(member: Member, with_zone: bool) -> list[object]:
 def add(client: Client, address: str, no_vote: bool, as_json: bool) -> None:
     """Add a node to the cluster before starting it.
 
-    ADDRESS is where the other members will reach the node. Start the node with --join. It becomes a voter
-    once it has caught up.
+    ADDRESS is where the other members will reach the node. Start the node with --peer or --join. It becomes a
+    voter once it has caught up.
     """
     client.request(msg.AddPeerRequest, address, voter=not no_vote)
-    message = f"{address} is a member: start it with --join, if it is not running yet."
+    message = f"{address} is a member: start it with --peer or --join, if it is not running yet."
     print_result(as_json, {"done": True, "address": address}, message)
 
 

@@ -56,8 +56,8 @@ def _duration_flag(name: str, text: str, shows_default: bool = True) -> Callable
 @click.option("--listen", metavar="HOST:PORT", help="Address to listen on.  [default: --addr]")
 @click.option("--http", required=True, metavar="[HOST]:PORT", help="Address for HTTP.")
 @click.option("--data", type=PATH, help="Directory.  [default: ./(ID or node).replidict]")
-@click.option("--bootstrap", is_flag=True, help="Create a cluster. Later, use --join instead.")
-@click.option("--peer", "peers", multiple=True, metavar="HOST:PORT", help="A founding member; repeat for each one.")
+@click.option("--bootstrap", is_flag=True, help="Create a cluster of one node.")
+@click.option("--peer", "peers", multiple=True, metavar="HOST:PORT", help="A member; repeat for each one.")
 @click.option("--join", metavar="HOST:PORT", help="Join this member's cluster.")
 @click.option(
     "--discover", multiple=True, envvar="REPLIDICT_DISCOVER", metavar="HOST:PORT",

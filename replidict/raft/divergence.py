@@ -24,8 +24,8 @@ def stop_diverged(state: RaftState, finding: str) -> NoReturn:
     text = (
         f"{address} has diverged: {finding}. It has stopped and serves nothing. Keep its directory, which may have the "
         f"only copy of some writes: `replidict restore {paths}` turns it into a dict that you can compare with the "
-        f"cluster's. To bring this node back, remove {address} from the cluster, then start it with a new directory "
-        "and join="
+        f"cluster's. To bring this node back, start it with a new directory. If it has join=, first remove {address} "
+        "from the cluster"
     )
     about_note = leave_note(state.directory, text)
     raise StorageError(f"{state.store.file.name}: {text}{about_note}")

@@ -101,9 +101,9 @@ class Superseded:
             f"the node at {notice.founder} was recovered on {notice.at} from the cluster {notice.cluster_id}, and "
             f"created the cluster {notice.successor}. But the old cluster lives: {state.own_address} has a leader "
             "there. There are two clusters now, and neither gets the other's writes. To keep the old cluster, stop "
-            f"{notice.founder}, remove {notice.address} from the old cluster, and let that node join again with an "
-            "empty directory. Keep its present directory, which has the writes made to the new cluster, and move that "
-            "cluster's folder out of the archive. To keep the new cluster, stop all nodes of the old one"
+            f"{notice.founder}, and start it with an empty directory. If it has join=, first remove {notice.address} "
+            "from the old cluster. Keep its present directory, which has the writes made to the new cluster, and move "
+            "that cluster's folder out of the archive. To keep the new cluster, stop all nodes of the old one"
         )
 
     def _check_founder(self, notice: SupersedeRequest) -> None:

@@ -67,9 +67,9 @@ def damage_advice(directory: Path) -> str:
     paths = shlex.join([str(directory), f"{directory.absolute()}-restored"])
     return (
         f"Keep the directory. If this is the only node, `replidict restore {paths}` saves what it can, and says if "
-        "anything is missing. Add --address if the node has one. To replace a member by hand, remove it from the "
-        "cluster and let it join again with a new directory. Never give a member an older file back: it would forget "
-        "votes and entries that others count on."
+        "anything is missing. Add --address if the node has one. To replace a member by hand, start it with a new "
+        "directory. If it has join=, first remove it from the cluster. Never give a member an older file back: it "
+        "would forget votes and entries that others count on."
     )
 
 

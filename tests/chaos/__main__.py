@@ -44,6 +44,7 @@ CHAOS_TESTS: dict[str, list[Option]] = {
         ("--left", 3, "nodes that it shrinks to"),
         ("--stall", 3.0, "seconds that a write may take"),
     ],
+    "lost_disks": [SEED, ("--rounds", 20, "how often a node is emptied"), ("--mode", "tls", "or secret")],
     "shared": [
         SECONDS,
         SEED,

@@ -18,7 +18,7 @@ NODE = """
 import sys
 from replidict import ReplicatedDict
 
-path, address, secret, *machines = sys.argv[1:]
+path, address, secret, *peers = sys.argv[1:]
 with ReplicatedDict(path, address=address, {arguments}) as d:
     print(d.wait_ready(timeout=120), flush=True)
     sys.stdin.read()
@@ -27,15 +27,14 @@ with ReplicatedDict(path, address=address, {arguments}) as d:
 
 def arguments_for_real_machines():
     """Return the arguments that the README gives for real machines, as source code."""
-    [arguments] = re.findall(r", (discover=.+)", (ROOT / "README.md").read_text())
+    [arguments] = re.findall(r", (peers=peers, secret=\w+)", (ROOT / "README.md").read_text())
     return arguments
 
 
 @pytest.mark.slow
 def test_five_machines_survive_the_loss_of_two(tmp_path):
-    """Five nodes with the README's arguments still take writes after two voters are killed. Closing those two would
-    prove nothing, because they would hand their votes to any standbys."""
-    program = NODE.format(arguments=arguments_for_real_machines().replace("voter_count=3", "voter_count=5"))
+    """Five nodes with the README's arguments still take writes after two voters are killed."""
+    program = NODE.format(arguments=arguments_for_real_machines())
     peers = free_addresses(5)
     secret = secrets.token_hex(32)
     nodes = {}

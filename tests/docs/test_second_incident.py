@@ -15,7 +15,7 @@ import pytest
 
 from replidict import ReplicatedDict, ReplidictError
 from replidict.raft.discovery import autopilot
-from tests.support.clusters import QUICK, free_addresses, wait_until
+from tests.support.clusters import QUICK, founding_as_before_2, free_addresses, wait_until
 from tests.support.command import stdout_of
 from tests.support.restores import ALL, Machines
 from tests.support.serving import ROOT
@@ -50,11 +50,6 @@ class Cluster(Machines):
     def command(self, *words):
         return stdout_of(self.addresses[0], *map(str, words))
 
-    def set_join(self, number, member):
-        """Give a machine `join=` with a member's address, or with None, only `address=`. `discover=` stays."""
-        if self.setup != "discover":
-            self.units[number] = {} if member is None else {"join": self.addresses[member]}
-
     def wait_for_voters(self):
         wait_until(lambda: all(d.status().failure_tolerance for d in self.nodes.values()), "all three vote")
 
@@ -70,49 +65,42 @@ class Cluster(Machines):
 
     def create(self):
         if self.setup == "bootstrap":
-            as_told("start `node1` with `--join localhost:9002` instead of `--bootstrap`", "reference/command.md")
-            as_told("Once others have joined, restart it with `join=`", "operations/members.md")
-            self.grow_from(0)
-        else:
-            for number in ALL:
-                self.units[number] = {self.setup: self.addresses}
-                self.start(number)
-            self.wait_for_voters()
-
-    def grow_from(self, first):
-        """Start one node, and have the others join it with empty directories."""
-        others = [number for number in ALL if number != first]
-        as_told("Start the recovered node with neither `peers=` nor `join=`.")
-        self.set_join(first, None)
-        self.start(first)
-        as_told("Give the others `join=` with its address, instead of `peers=`.")
-        for number in others:
-            self.wipe(number)
-            self.set_join(number, first)
+            self.bootstrap()
+            return
+        for number in ALL:
+            self.units[number] = {self.setup: self.addresses}
             self.start(number)
         self.wait_for_voters()
-        if self.setup != "discover":
-            as_told("Once all have joined, give the recovered node `join=` with another member's address")
-            self.set_join(first, others[0])
-            self.restart(first)
+
+    def bootstrap(self):
+        for number in ALL:
+            self.units[number] = {"join": self.addresses[0]} if number else {}
+            self.start(number)
+        self.wait_for_voters()
+        as_told("Once others have joined it, list all members in `peers=` on every node", "operations/members.md")
+        self.list_peers()
+
+    def list_peers(self):
+        """Restart the nodes one by one with the present addresses."""
+        for number in ALL:
+            self.units[number] = {"peers": self.addresses}
+            self.restart(number)
+
+    def grow_from(self, first):
+        """Start one node, and then the others with empty directories. All keep their arguments."""
+        self.start(first)
+        for number in ALL:
+            if number != first:
+                self.wipe(number)
+                self.start(number)
+        self.wait_for_voters()
 
     def replace_member(self, number):
         """Follow "Replace a dead machine" for a node that has stopped."""
         self.wipe(number)
-        if self.setup != "discover":
-            as_told("replace the new node's `peers=` with `join=` and a healthy member's address")
-            healthy = min(self.nodes)
-            self.nodes[healthy].remove_peer(self.addresses[number])
-            self.set_join(number, healthy)
+        as_told("Start the node with its usual arguments.")
         self.start(number)
         self.wait_for_voters()
-
-    def replace_peers_with_join(self):
-        """Restart the remaining founders with `join=`, after machine 0 has joined anew."""
-        for number in ALL:
-            if "peers" in self.units[number]:
-                self.set_join(number, 0)
-                self.restart(number)
 
     def restore_from(self, source, *options):
         self.wipe(0)
@@ -148,8 +136,6 @@ def only_set_up(cluster):
 def replace_a_machine(cluster):
     cluster.stop(0)
     cluster.replace_member(0)
-    as_told("On every node that still has `peers=`, replace it with `join=` and another member's address")
-    cluster.replace_peers_with_join()
 
 
 def move_a_node(cluster):
@@ -159,7 +145,8 @@ def move_a_node(cluster):
         switch_to_discover(cluster)
         return
     with cluster.nodes.pop(0):
-        cluster.set_join(0, 1)
+        cluster.nodes[1].add_peer(cluster.addresses[0])
+        cluster.units[0] = {"peers": cluster.addresses}
         with ReplicatedDict(cluster.root / "new", address=cluster.addresses[0], options=OPTIONS, **cluster.units[0]):
             wait_until(lambda: sum(member.voter for member in cluster.nodes[1].members()) == 4, "the new node votes")
             cluster.nodes[1].remove_peer(old_address)
@@ -167,8 +154,8 @@ def move_a_node(cluster):
     (cluster.root / "new").rename(cluster.path(0))
     cluster.start(0)
     cluster.wait_for_voters()
-    as_told("After any change of members, replace `peers=` with `join=` on every founder", "operations/members.md")
-    cluster.replace_peers_with_join()
+    as_told("Then give every node the new list.")
+    cluster.list_peers()
 
 
 def switch_to_discover(cluster):
@@ -237,7 +224,7 @@ def undo_a_recovery(cluster):
 
 
 def keep_the_older_of_two_clusters(cluster):
-    """The mistaken node runs without `discover=`, as if it couldn't reach the others."""
+    """The mistaken node runs without `peers=` or `discover=`, as if it couldn't reach the others."""
     cluster.stop(0)
     cluster.recover(0)
     wait_until(lambda: any(d.status().is_leader for d in cluster.nodes.values()), "the old cluster has a leader")
@@ -301,9 +288,6 @@ def test_a_procedure_leaves_no_trap(tmp_path, monkeypatch, procedure, setup):
         acknowledged = {"old"}
         for number in ALL:
             cluster.stop(number)
-            # With `discover=`, the replacement itself is a start with the same arguments and an empty directory.
-            if cluster.setup != "discover" and cluster.accepts_write_when_empty(number, f"empty {number}"):
-                acknowledged.add(f"empty {number}")
             cluster.replace_member(number)
             cluster.write(number, f"replaced {number}")
             acknowledged.add(f"replaced {number}")
@@ -320,14 +304,15 @@ def test_a_procedure_leaves_no_trap(tmp_path, monkeypatch, procedure, setup):
 
 
 def test_the_data_outlives_a_second_cluster_of_empty_founders(tmp_path):
-    """The two clusters have the same id, and the one with the data has no majority."""
+    """A release before 2.0 has created both clusters, with the same id. The one with the data has no majority."""
     with closing(Cluster(tmp_path, "peers")) as cluster:
-        cluster.create()
-        cluster.write(0, "old")
-        cluster.close()
-        for number in (1, 2):
-            cluster.wipe(number)
-            cluster.start(number, archive=None)
+        with founding_as_before_2():
+            cluster.create()
+            cluster.write(0, "old")
+            cluster.close()
+            for number in (1, 2):
+                cluster.wipe(number)
+                cluster.start(number, archive=None)
         cluster.nodes[1]["stray"] = True
         cluster.start(0)
         wait_until(lambda: cluster.nodes[0].status().other_cluster, "the clusters meet")

@@ -170,11 +170,11 @@ def test_a_watch_whose_timeout_ends_takes_a_snapshot_of_the_copy(tmp_path, stopp
 
 
 @pytest.mark.usefixtures("long_leader_wait")
-def test_a_linearizable_read_does_not_fall_back(tmp_path, caplog):
+def test_a_linearizable_read_does_not_fall_back(tmp_path, stopped, caplog):
     """Without a majority, a linearizable read raises `ReadTimeout`. The copy stays unconfirmed, so plain reads still
     wait for a leader.
     """
-    with member(tmp_path, free_addresses(3), 0) as d:
+    with member(tmp_path, stopped, 0) as d:
         for read in (d.get, d.get_many, d.versioned):
             with pytest.raises(ReadTimeout, match="majority"):
                 read(("a",), linearizable=True, timeout=0.01)
@@ -264,12 +264,10 @@ def test_a_paused_node_can_be_read():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "attached"])
-def test_a_majority_of_founders_does_not_fall_back(tmp_path, kind, caplog, monkeypatch):
-    """When two of three initial members start, they wait for the third before they elect a leader. The first read waits
-    for that election too, and logs no warning about an unconfirmed copy.
-    """
-    monkeypatch.setattr("replidict.node.founder_check.FIRST_WAIT", dict_copy.LEADER_WAIT + 0.5)
-    addresses = free_addresses(3)
+def test_new_founders_do_not_fall_back(tmp_path, kind, caplog):
+    """The first read waits until the cluster is created and has a leader, and logs no warning about an unconfirmed
+    copy."""
+    addresses = free_addresses(2)
     with member(tmp_path, addresses, 0), member(tmp_path, addresses, 1, kind) as d:
         assert "a" not in d
     assert count_fallback_warnings(caplog) == 0
@@ -277,11 +275,11 @@ def test_a_majority_of_founders_does_not_fall_back(tmp_path, kind, caplog, monke
 
 @pytest.mark.usefixtures("long_leader_wait")
 def test_a_scrape_does_not_end_the_longer_wait_of_founders(tmp_path, monkeypatch):
-    """While two of three initial members still wait for the third, a Prometheus scrape leaves the copy unconfirmed,
+    """While the founders of a new cluster have yet to elect a leader, a Prometheus scrape leaves the copy unconfirmed,
     even though the usual wait for a leader is over.
     """
-    monkeypatch.setattr("replidict.node.founder_check.FIRST_WAIT", 3600.0)
-    addresses = free_addresses(3)
+    monkeypatch.setattr("replidict.raft.elections.Elections.abstains", True)
+    addresses = free_addresses(2)
     with member(tmp_path, addresses, 0), member(tmp_path, addresses, 1) as d:
         wait_until(lambda: d.status().connected, "the founders are connected")
         copy_of(d)._leader_wait_until = clock()

@@ -151,7 +151,6 @@ def test_broken_text_is_an_unknown_command() -> None:
 WHEN_LEFT_OUT = """
     client_messages.DoneAnswer warning=''
     client_messages.FailedAnswer numbers=[]
-    client_messages.StatusAnswer needs_leader=None
     client_messages.MembersAnswer delays={}
     client_messages.JoinedAnswer autopilot=None
     client_messages.RepairVerdict why='' leader=None voter=False used_bytes=0 members=None
@@ -160,7 +159,7 @@ WHEN_LEFT_OUT = """
     client_messages.EncodedEntry ttl=None job=None wall_ms=0
     client_messages.EntriesAnswer done=0.0
     client_messages.DiscoverAnswer members=None notices=[]
-    client_messages.JoinRequest voter_count=0
+    client_messages.JoinRequest voter_count=0 in_place=False
     client_messages.SetWithTtlRequest if_absent=False if_revision=None
     client_messages.SetFencedRequest ttl=None if_absent=False if_revision=None
     client_messages.DiscoverRequest founding=None cluster_id='' address=''
@@ -184,9 +183,10 @@ WHEN_LEFT_OUT = """
     copy_messages.Connected old_secret=False level=5
     copy_messages.Pong leader_age=inf
     copy_messages.Granted generation=0
+    discovery_messages.Founding is_fixed=False
     discovery_messages.Promises given=[] proposed=0 joining=''
     discovery_messages.NodeReport known=[] lookup_error='' voter=True voter_count=0
-        promises=Promises(given=[], proposed=0, joining='') withdrawn=0 zone='' leader_priority=1
+        promises=Promises(given=[], proposed=0, joining='') withdrawn=0 zone='' leader_priority=1 peers=[]
     effects.Row deadline=None lease=None job=None wall_ms=0
     effects.WatchEvent previous_revision=0 watch=0
     effects.Watching oldest=None
@@ -203,7 +203,7 @@ WHEN_LEFT_OUT = """
     peer_messages.AppendReply round=0 stamp=0.0 digest=None attentive=False disk_full=False fitness=None
     peer_messages.MembersAre election_timeout=0.0 autopilot=None node_id='' voter_count=0 voter=True zone=''
         closing=False roster={}
-    peer_messages.AddMember node_id=None voter_count=0
+    peer_messages.AddMember node_id=None voter_count=0 in_place=False
     peer_messages.RemoveMember force=False
     peer_messages.TransferTo address=None
     peer_messages.MembersRequest padding=b''

@@ -1,5 +1,6 @@
 """What the messages about members advise can be done, with real nodes. The cluster then has its data, and survives the
-loss of a machine. `tests/simulator/test_histories.py` shows that histories never mix."""
+loss of a machine. `tests/simulator/test_histories.py` shows that histories never mix. Only the releases before 2.0
+could begin a second one."""
 
 from __future__ import annotations
 
@@ -11,16 +12,13 @@ from typing import Any
 
 import pytest
 
-from replidict import NotCommitted, ReplicatedDict
-from replidict.node import founder_check
-from tests.support.clusters import QUICK, Dict, free_addresses, leader_of, node_of, wait_until
+from replidict import NotCommitted, RemovedError, ReplicatedDict
+from tests.support.clusters import QUICK, Dict, founding_as_before_2, free_addresses, leader_of, node_of, wait_until
 from tests.support.command import recover
 
 pytestmark = pytest.mark.slow
 
-CHOOSE_ONE = (
-    "delete no directory.*stop all nodes, and run `replidict recover` on its directories.*directories and join="
-)
+CHOOSE_ONE = "delete no directory.*stop all nodes, and run `replidict recover` on its directories.*the same peers="
 
 
 class Site:
@@ -67,24 +65,21 @@ class Site:
         d = self.nodes[name]
         wait_until(lambda: bool(re.search(advice, d.status().waiting_for or "")), f"{name} says {advice}")
 
-    def join(self, names: str, member: str) -> None:
-        for name in names:
-            self._open(name, join=self.addresses[member])
-
     def recover_from(self, name: str) -> None:
-        """Stop all nodes, recover one, and let the other founders join it with new directories."""
+        """Stop all nodes, recover one, and start all as before, but the others with new directories."""
         self.stop("".join(self.nodes))
         assert recover(self.path(name), "--yes").exit_code == 0
         self.start(name)
         others = "abc".replace(name, "")
         self.set_aside(others, "kept")
-        self.join(others, name)
+        self.start(others)
 
     def survives_with(self, value: str | None) -> None:
         """Check that the running nodes are the voters, have this value, and go on without their leader."""
         nodes = list(self.nodes.values())
-        wait_until(lambda: [member.voter for member in nodes[0].members()] == [True] * len(nodes), "all vote")
         assert [d.get("key", linearizable=True) for d in nodes] == [value] * len(nodes)
+        for d in nodes:
+            wait_until(lambda d=d: [member.voter for member in d.members()] == [True] * len(nodes), "all vote")
         wait_until(lambda: not any(d.status().other_cluster for d in nodes), "no other history is reported")
         leader = leader_of(nodes)
         self.stop(next(name for name, d in self.nodes.items() if d is leader))
@@ -92,21 +87,20 @@ class Site:
 
 
 @pytest.fixture
-def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
-    monkeypatch.setattr(founder_check, "FIRST_WAIT", 0.1)
+def site(tmp_path: Path) -> Iterator[Site]:
     site = Site(tmp_path)
     yield site
     site.stop("".join(site.nodes))
 
 
 def write_beside_the_data(site: Site) -> None:
-    """Write "first" on three founders. Then start two of them without their volumes, write "second", and start the
-    third one."""
-    site.run("abc", "first")
-    site.set_aside("bc")
-    site.start("bc")
-    site.write("second")
-    site.start("a")
+    """Before 2.0, write "first" on three founders, and "second" on two of them without their volumes. Then upgrade
+    and start all three."""
+    with founding_as_before_2():
+        site.run("abc", "first")
+        site.set_aside("bc")
+        site.run("bc", "second")
+    site.start("abc")
     for name in "bc":
         wait_until(lambda name=name: bool(node_of(site.nodes[name]).engine.roster.witnesses), "it stands aside")
 
@@ -134,27 +128,6 @@ def test_missing_volumes_are_mounted(site: Site, caplog: pytest.LogCaptureFixtur
     site.survives_with("first")
 
 
-@pytest.mark.further_cases_exhaustive
-@pytest.mark.parametrize("have_written", [False, True])
-def test_the_only_old_directory_is_given_up(site: Site, have_written: bool) -> None:
-    """Two new founders stand aside for a third with an old disk. As they advise, a new directory for the third is
-    enough, and what they have written is kept."""
-    if have_written:
-        write_beside_the_data(site)
-    else:
-        site.run("abc", "first")
-        site.set_aside("bc")
-        site.start("a")
-    for name in "bc":
-        if not have_written:
-            site.start(name)
-        site.says(name, f"only {site.addresses['a']} .* start that node with a new directory. That gives up all")
-    site.stop("a")
-    site.set_aside("a")
-    site.start("a")
-    site.survives_with("second" if have_written else None)
-
-
 def test_the_witness_is_gone_for_good(site: Site) -> None:
     """Two founders have begun a second history, and have learned of the first one from a node that is now gone. After a
     restart they still say what to do, and `recover` can keep their history."""
@@ -173,10 +146,11 @@ def test_the_witness_is_gone_for_good(site: Site) -> None:
 def test_one_of_two_histories_is_chosen(site: Site, before: list[str], holder: str) -> None:
     """Node `a` loses its disk, and continues with a founder that has never met it, so there are two histories. The
     nodes say to choose one. `recover` refuses to choose, but keeps the one that it is given."""
-    for names in before:
-        site.run(names, f"written by {names}")
-    site.set_aside("a")
-    site.run("abc".replace(holder, ""), "other")
+    with founding_as_before_2():
+        for names in before:
+            site.run(names, f"written by {names}")
+        site.set_aside("a")
+        site.run("abc".replace(holder, ""), "other")
     site.start("bc")
     for name in "bc":
         site.says(name, CHOOSE_ONE)
@@ -187,43 +161,91 @@ def test_one_of_two_histories_is_chosen(site: Site, before: list[str], holder: s
 
 
 def test_one_disk_is_lost(site: Site) -> None:
-    """A founder that has lost its disk says that it must be removed and then join again. Following that advice keeps
-    the data."""
+    """A node that has lost its disk needs no advice: with the same arguments, it gets the data and its vote back."""
     site.run("abc", "first")
     site.set_aside("c")
     site.start("abc")
-    site.says("c", f"remove {site.addresses['c']} from the cluster, then start it with a new directory and join=")
-    site.says("c", f"`replidict remove {site.addresses['c']} --node ")
-    site.nodes["a"].remove_peer(site.addresses["c"])
-    site.stop("c")
-    site.set_aside("c", "empty")
-    site.join("c", "a")
     site.survives_with("first")
+
+
+def test_a_volume_is_mounted_late(site: Site) -> None:
+    """An empty directory has taken a node's place. The old one says what it is waiting for, and gets the place back as
+    soon as the other voters are a majority."""
+    site.run("abc", "first")
+    site.set_aside("c")
+    site.start("abc")
+    wait_until(lambda: all(d.status().failure_tolerance for d in site.nodes.values()), "the empty node votes")
+    site.write("second")
+    site.stop("bc")
+    site.set_aside("c", "mount point")
+    site.path("c-old").rename(site.path("c"))
+    site.start("c")
+    site.says("c", "the leader to give it its place back.*needs a majority of the other voters")
+    assert site.nodes["c"].status().role == "learner"
+    site.start("b")
+    site.survives_with("second")
 
 
 def test_two_disks_are_lost(site: Site) -> None:
-    """If two of three founders have lost their disks, no majority is left to remove them, so every node advises
+    """If two of three nodes have lost their disks, no majority is left to replace them, so every node advises
     `recover`. Following that advice keeps the data."""
     site.run("abc", "first")
     site.set_aside("bc")
+    site.start("abc")
+    for name in "abc":
+        site.says(name, "gone for good, see `replidict recover")
+    site.stop("a")
+    assert recover(site.path("a"), "--yes").exit_code == 0
     site.start("a")
-    for name in "bc":
-        site.start(name)
-        site.says(name, "too few voters are left.*`replidict recover` on a directory that has the data")
-    site.says("a", "gone for good, see `replidict recover")
-    site.recover_from("a")
     site.survives_with("first")
 
 
+def test_all_disks_are_lost(site: Site) -> None:
+    """A backup is restored into one directory, and all nodes start with the same arguments as before."""
+    site.start("abc")
+    site.write("first")
+    site.nodes["a"].backup(site.path("backup"))
+    site.stop("abc")
+    site.set_aside("abc")
+    ReplicatedDict.restore(site.path("backup"), site.path("b"), address=site.addresses["b"])
+    site.start("abc")
+    site.survives_with("first")
+
+
+def test_a_node_is_not_restored_beside_its_cluster(site: Site) -> None:
+    """With `peers=`, a restored node looks for its dict at the other addresses. It joins with an empty directory."""
+    site.start("abc")
+    site.write("first")
+    site.nodes["a"].backup(site.path("backup"))
+    site.stop("c")
+    site.write("second")
+    site.set_aside("c")
+    ReplicatedDict.restore(site.path("backup"), site.path("c"), address=site.addresses["c"])
+    with pytest.raises(RemovedError, match=r"its dict was found running.*start this node with an empty directory"):
+        site.start("c")
+    site.set_aside("c", "restored")
+    site.start("c")
+    site.survives_with("second")
+
+
+def test_an_old_member_is_stopped_although_its_address_is_expected(site: Site) -> None:
+    """A recovered node has added its peers as learners. It still tells the old member at such an address to stop."""
+    site.run("abc", "first")
+    assert recover(site.path("a"), "--yes").exit_code == 0
+    site.start("a")
+    wait_until(lambda: len(site.nodes["a"].members()) == 3, "the peers are expected")
+    site.start("b")
+    wait_until(lambda: site.nodes["b"].status().role == "removed", "the old member has stopped")
+
+
 def test_an_entry_of_the_list_is_replaced(site: Site, caplog: pytest.LogCaptureFixture) -> None:
-    """If `peers=` is edited to replace a member, the nodes say to let the new one join, and to remove the old one.
-    Following that advice keeps the data."""
+    """If `peers=` is edited to replace a member, the nodes say to add the new one, and to remove the old one. Following
+    that advice keeps the data."""
     site.run("abc", "first")
     site.start("abd", peers="abd")
-    site.says("d", "with join=.* and remove any member that it replaces")
+    site.says("d", f"`replidict add {site.addresses['d']} --node ")
     wait_until(lambda: "until you remove it with remove_peer()" in caplog.text, "the members say so, too")
-    site.stop("d")
-    site.join("d", "a")
+    site.nodes["a"].add_peer(site.addresses["d"])
     site.nodes["a"].remove_peer(site.addresses["c"])
     site.survives_with("first")
 

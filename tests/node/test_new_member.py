@@ -140,13 +140,13 @@ def test_a_coroutine_without_a_copy_waits_too(start, feed, tmp_path):
         assert asyncio.run(snapshot(d.aio)) == DATA
 
 
-def test_a_founder_without_its_peers_can_be_read_but_not_backed_up(start, tmp_path):
-    """A founder that has not met its peers yet reads as empty, since programs open the founders one after the other. It
-    refuses a backup, because the others may have been writing for a long time."""
+def test_a_node_without_its_peers_is_not_handed_out_as_empty(start, tmp_path):
+    """A node that has not met its peers yet may have lost its disk. It refuses a snapshot and a backup, because the
+    others may have been writing for a long time."""
     addresses = free_addresses(3)
     d = start("late", address=addresses[0], peers=addresses, timeout=SHORT)
-    with d.watch(snapshot=True) as watch:
-        assert d.snapshot() == {} and watch.next(0).kind == "snapshot"
+    with pytest.raises(ReadTimeout, match="has not received the cluster's data"):
+        d.snapshot()
     with pytest.raises(ReplidictError, match="no backup was made"):
         d.backup(tmp_path / "backup")
 

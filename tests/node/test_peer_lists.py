@@ -1,24 +1,31 @@
-"""Mistakes in `peers=`, with real nodes. `tests/simulator/test_peer_lists.py` shows that each condition is needed."""
+"""The first start with `peers=`, and mistakes in that list, with real nodes. `tests/simulator/mutants/peer_lists.py`
+shows that each rule is needed."""
 
 from __future__ import annotations
 
-import asyncio
 import re
+import shlex
 import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from replidict import NotCommitted, OutcomeUnknown, ReadTimeout, ReplicatedDict, StorageError
-from replidict.node.cluster import peer_lists
-from replidict.node.founder_check import TAKEN
-from tests.support.clusters import Dict, free_addresses, leader_of, node_of, opener_for, wait_until
-from tests.support.platforms import needs_linux
+from replidict import NotCommitted, OutcomeUnknown, ReadTimeout, ReplicatedDict
+from replidict.node.cluster import discovery
+from replidict.transport.timeouts import Timeouts
+from tests.support.clusters import (
+    Dict,
+    founding_as_before_2,
+    free_addresses,
+    leader_of,
+    wait_until,
+)
+from tests.support.command import recover
 from tests.support.wire import SECRET
 
 Start = Callable[..., Dict]
@@ -45,18 +52,68 @@ def assert_fails_with(d: Dict, text: str) -> None:
         d.barrier(timeout=0.05)
 
 
+def test_a_first_start_says_for_which_peers_it_waits(start: Start, caplog, monkeypatch) -> None:
+    """A majority is not enough to create a cluster. The status, the errors and the log name the missing node, and a
+    write that has waited for it succeeds."""
+    monkeypatch.setattr(discovery, "MISSED_AFTER", 0.0)
+    *present, missing = addresses = free_addresses(3)
+    nodes = [start(address, peers=addresses) for address in present]
+    for d in nodes:
+        assert_fails_with(d, rf"an answer from {missing} \(Connection refused[^)]*\), without which no cluster")
+    wait_until(lambda: f"is waiting for an answer from {missing}" in caplog.text, "the wait is logged")
+    write = nodes[0].submit("key", "value")
+    last = start(missing, peers=addresses)
+    write.result(60)
+    assert last.get("key", linearizable=True) == "value"
+    assert last.status().voter_count is None
+
+
+def test_a_promise_ends_the_pause_between_two_rounds(start: Start, monkeypatch) -> None:
+    """A node that has waited for long is a member right after the last one has started, and not a round later."""
+    monkeypatch.setattr(discovery, "BACKOFF", (0.1, 3600.0))
+    pauses = []
+    await_new_promise = discovery.Discovery._await_new_promise
+
+    def long_at_first(self, promised, seconds):
+        pauses.append(seconds)
+        return await_new_promise(self, promised, 3600.0 if len(pauses) == 1 else seconds)
+
+    monkeypatch.setattr(discovery.Discovery, "_await_new_promise", long_at_first)
+    addresses = free_addresses(2)
+    early = start(addresses[0], peers=addresses)
+    wait_until(lambda: bool(pauses), "it pauses")
+    start(addresses[1], peers=addresses)
+    assert early.wait_ready(60)
+
+
+def test_an_archive_with_data_prevents_a_new_cluster(start: Start, tmp_path: Path) -> None:
+    """If all disks are lost, the nodes advise a restore, instead of beginning with an empty dict."""
+    with ReplicatedDict[Any, Any](tmp_path / "lost", archive=tmp_path / "archive") as lost:
+        lost["key"] = "value"
+    addresses = free_addresses(2)
+    for d in [start(address, peers=addresses, archive=tmp_path / "archive") for address in addresses]:
+        assert_fails_with(d, "the archive .* has data.*replidict restore")
+
+
+def test_peers_and_discover_create_no_cluster_together(start: Start) -> None:
+    """The nodes would disagree on whether votes move by themselves, so both name the difference."""
+    a, b = addresses = free_addresses(2)
+    for d in (start(a, peers=addresses), start(b, discover=addresses, voter_count=2)):
+        assert_fails_with(d, f"{b} has discover=")
+
+
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("how", [{"secret": SECRET}, {"share": True}], ids=["embedded", "shared"])
-def test_new_peers_are_told_to_join(start: Start, how: dict[str, Any]) -> None:
-    """New nodes whose `peers=` lists a node with data don't create a second cluster, and their errors say to use
-    `join=`. With `join=`, the same directory gets the data."""
+def test_new_peers_wait_beside_a_cluster(start: Start, how: dict[str, Any]) -> None:
+    """New nodes whose `peers=` lists a node with data don't create a second cluster, and their errors say how to
+    add them. With `join=`, the same directory gets the data."""
     addresses = free_addresses(3)
     old, *new = addresses
     start(old, **how)["order"] = "paid"
     for address in new:
         with start(address, peers=addresses, **how) as d:
-            assert_fails_with(d, f"{old} belongs to another cluster.* join={old} instead of peers=")
+            assert_fails_with(d, f"{old} belongs to a cluster that has no member at.*replidict add {address} ")
             node_id = d.status().node_id
     d = start(new[-1], join=old, **how)
     assert d.get("order", linearizable=True) == "paid"
@@ -65,15 +122,17 @@ def test_new_peers_are_told_to_join(start: Start, how: dict[str, Any]) -> None:
 
 @pytest.mark.slow
 def test_a_typo_is_corrected(start: Start) -> None:
-    """If `peers=` has a typo, the errors name the unreachable address, and the peer whose list of members differs. The
-    node works once the list is corrected."""
+    """If `peers=` has a typo, the errors on both nodes show the two lists. The cluster is created once the list is
+    corrected."""
     a, b, c, typo = free_addresses(4)
-    start(b, peers=[a, c])
+    other = start(b, peers=[a, c])
     with start(a, peers=[b, typo]) as d:
-        assert_fails_with(d, rf"{b} \(it belongs to another cluster, with the members .*{c}")
-        assert_fails_with(d, rf"{typo} \(Connection refused")
-    start(c, peers=[a, b])["key"] = "value"
-    assert start(a, peers=[b, c]).get("key", linearizable=True) == "value"
+        for node in (d, other):
+            assert_fails_with(node, rf"{a} has peers=\[[^]]*{typo}.*spelled the same way")
+            assert_fails_with(node, rf"{b} has peers=\[[^]]*{c}")
+    start(c, peers=[a, b])
+    start(a, peers=[b, c])["key"] = "value"
+    assert other.get("key", linearizable=True) == "value"
 
 
 @pytest.mark.slow
@@ -85,18 +144,23 @@ def test_a_correction_reaches_the_node_of_a_killed_program(tmp_path: Path) -> No
     program = f"import os\nfrom replidict import ReplicatedDict\n{opening}\nd.status()\nos._exit(0)"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
     with ReplicatedDict[Any, Any](tmp_path, address=a, peers=[b], share=True, timeout=60) as d:
-        wait_until(lambda: bool(d.status().peers), "the node has reported")
-        assert d.status().peers == (b,)
+        wait_until(lambda: bool(d.status().waiting_for), "the node has reported")
+        assert b in d.status().waiting_for and typo not in d.status().waiting_for
 
 
-def test_without_a_list_the_members_stay(start: Start, tmp_path: Path) -> None:
-    """A directory that was created with `peers=` keeps those members when it is opened without the list, even after a
-    failed join. The errors name the directory and the members."""
+@pytest.mark.parametrize("first_start", [nullcontext, founding_as_before_2], ids=["new", "1.3.3"])
+def test_without_a_list_a_waiting_node_is_not_opened(start: Start, first_start) -> None:
+    """A directory that was created with `peers=` creates no cluster by itself, even after a failed join. With the list,
+    it keeps its id, and waits for its peer."""
     own, peer = free_addresses(2)
-    start(own, peers=[peer]).close()
+    with first_start(), start(own, peers=[peer]) as d:
+        node_id = d.status().node_id
     with pytest.raises(NotCommitted, match="could not join"):
         start(own, join=peer, timeout=0.1)
-    assert_fails_with(start(own), f"directory {re.escape(str(tmp_path))}.* {peer} .*earlier start.*empty directory")
+    with pytest.raises(ValueError, match=r"not a member yet.*give that argument again.*empty directory"):
+        start(own)
+    status = start(own, peers=[peer]).status()
+    assert (status.node_id, status.cluster_id) == (node_id, "")
 
 
 @pytest.mark.slow
@@ -138,9 +202,9 @@ def test_two_spellings_of_an_address(start: Start) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", [{}, {"share": True}], ids=["embedded", "shared"])
-def test_an_address_is_corrected_until_the_first_election(tmp_path: Path, start: Start, how: dict[str, Any]) -> None:
-    """A founder's `address=` can be changed before its first election, but not afterwards. The node gets a new id,
-    because its directory may be a copy of another founder's."""
+def test_an_address_is_corrected_until_the_cluster_exists(tmp_path: Path, start: Start, how: dict[str, Any]) -> None:
+    """A node's `address=` can be changed before its cluster is created, but not afterwards. The node gets a new id,
+    because its directory may be a copy of another node's."""
     a, b, other = free_addresses(3)
     with ReplicatedDict[Any, Any](tmp_path / "b", address=a, peers=[a, b]) as d:
         old_id = d.status().node_id
@@ -153,7 +217,7 @@ def test_an_address_is_corrected_until_the_first_election(tmp_path: Path, start:
 
 
 def test_an_address_is_corrected_along_with_join(tmp_path: Path, start: Start) -> None:
-    """A founder that has been in no election may join another cluster at another address."""
+    """A node that is still waiting for its peers may join a cluster at another address."""
     old, typo, new = free_addresses(3)
     start(old)["key"] = "value"
     ReplicatedDict(tmp_path / "new", address=typo, peers=[old]).close()
@@ -161,112 +225,32 @@ def test_an_address_is_corrected_along_with_join(tmp_path: Path, start: Start) -
         assert d.get("key", linearizable=True) == "value"
 
 
-def test_a_single_dict_is_shown_the_whole_way(tmp_path: Path) -> None:
-    """If a dict that was created without a network is opened with an address and peers, the error names the `recover`
-    command, and says that the other nodes need `join=`."""
-    own, peer = free_addresses(2)
-    ReplicatedDict(tmp_path).close()
-    with pytest.raises(ValueError, match=f"without peers=.*join={own}.*replidict recover .* --address {own}$"):
-        ReplicatedDict(tmp_path, address=own, peers=[peer])
-
-
+@pytest.mark.slow
 @pytest.mark.parametrize("has_address", [False, True])
-def test_a_refused_first_node_warns_of_the_others(tmp_path: Path, has_address: bool) -> None:
-    """If a node that created a cluster alone is opened with `peers=`, the error warns that peers with the same list may
-    have created a cluster of their own, and must be emptied."""
-    addresses = free_addresses(3)
-    own, *_ = addresses
-    ReplicatedDict(tmp_path, address=own if has_address else None).close()
-    advice = f"To keep its data.*join={own}.*give this node join= too.*already started with peers=.*empty their"
-    with pytest.raises(ValueError, match=advice):
-        ReplicatedDict(tmp_path, address=own, peers=addresses)
-
-
-@pytest.mark.slow
-def test_the_wait_for_a_missing_founder_leaves_time_for_the_first_write(start: Start, monkeypatch) -> None:
-    """Two of three founders write within their timeout, even if that is shorter than the usual wait."""
-    monkeypatch.setattr("replidict.node.founder_check.FIRST_WAIT", 3600.0)
-    addresses = free_addresses(3)
-    _, d = (start(address, peers=addresses, timeout=1.5) for address in addresses[:2])
-    d.set("key", "value", timeout=60)
-    assert d["key"] == "value"
-
-
-def write_in_transaction(d, timeout):
-    with d.transaction(timeout=timeout) as t:
-        t["key"] = 1
-
-
-async def write_in_async_transaction(d, timeout):
-    async with d.aio.transaction(linearizable=True, timeout=timeout) as t:
-        t["key"] = 1
-
-
-FIRST_WRITES = {
-    "set": lambda d, timeout: d.set("key", 1, timeout=timeout),
-    "set after a read": lambda d, timeout: d.set("key", d.get("key", timeout=0), timeout=timeout),
-    "submit": lambda d, timeout: d.submit("key", 1).result(timeout),
-    "transaction": write_in_transaction,
-    "aio.transaction": lambda d, timeout: asyncio.run(write_in_async_transaction(d, timeout)),
-    "transact": lambda d, timeout: d.transact(lambda t: t.set("key", 1), timeout=timeout),
-    "put": lambda d, timeout: d.queue("jobs/").put(1, timeout=timeout),
-    "lock": lambda d, timeout: d.lock("name").acquire(timeout=timeout),
-    "set_quota": lambda d, timeout: d.set_quota("cache/", "1MB", timeout=timeout),
-}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("call", "is_attached"), [*((call, False) for call in FIRST_WRITES), ("set", True)])
-def test_a_write_with_a_short_timeout_ends_the_wait_of_both_founders(
-    start: Start, monkeypatch, request, call, is_attached
-) -> None:
-    """Two of three founders elect a leader for a write, although their own timeouts would let them wait on."""
-    monkeypatch.setattr("replidict.node.founder_check.FIRST_WAIT", 3600.0)
-    addresses = free_addresses(3)
-    start(addresses[0], peers=addresses, timeout=3600)
-    d = start(addresses[1], peers=addresses, timeout=3600)
-    if is_attached:
-        d = opener_for(d, node_of(d).engine.state.directory, "attached", timeout=3600)()
-        request.addfinalizer(d.close)
-
-    def gets_leader():
-        with suppress(NotCommitted, OutcomeUnknown, ReadTimeout, TimeoutError):  # a busy machine may need longer
-            FIRST_WRITES[call](d, 1.5)
-        return d.status().leader
-
-    wait_until(gets_leader, "a write has ended the wait")
-
-
-def test_a_transaction_that_has_written_nothing_does_not_end_the_wait(tmp_path, monkeypatch) -> None:
-    """Otherwise, two founders could create a second cluster without any write."""
-    monkeypatch.setattr("replidict.local_copy.dict_copy.ELECTION_TIME", 3600.0)
-    monkeypatch.setattr("replidict.local_copy.dict_copy.LEADER_WAIT", 0.0)
-    monkeypatch.setattr("replidict.local_copy.dict_copy.LEADER_WAIT_ELECTIONS", 0)
-    peers = free_addresses(3)
-    with ReplicatedDict(tmp_path, address=peers[0], peers=peers) as d:
-        with d.transaction(timeout=3000):
-            wait_until(lambda: node_of(d).needs_leader, "the transaction may write")
-        wait_until(lambda: not node_of(d).needs_leader, "no write is pending")
+def test_a_single_dict_is_shown_the_whole_way(tmp_path: Path, start: Start, has_address: bool) -> None:
+    """If a dict that was created alone is opened with `peers=`, the error names a command. After that command, the same
+    program gives a cluster with the dict's data."""
+    own, peer = addresses = free_addresses(2)
+    with ReplicatedDict[Any, Any](tmp_path / "own", address=own if has_address else None) as d:
+        d["key"] = "value"
+    with pytest.raises(ValueError, match=r"To keep its data.*with the same peers=") as refusal:
+        ReplicatedDict(tmp_path / "own", address=own, peers=addresses)
+    arguments = shlex.split(str(refusal.value).partition("The command is: replidict recover ")[2])
+    assert recover(*arguments, "--yes").exit_code == 0
+    with ReplicatedDict(tmp_path / "own", address=own, peers=addresses):
+        assert start(peer, peers=addresses).get("key", linearizable=True) == "value"
 
 
 def test_a_silent_peer_does_not_hold_up_closing(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a peer accepts the connection but never answers, `close` cancels the pending request to it instead of
     waiting."""
-    monkeypatch.setattr(peer_lists, "FIRST_WAIT", 3600.0)
+    monkeypatch.setattr(Timeouts, "of", lambda options: Timeouts(handshake=3600.0))
     monkeypatch.setattr("replidict.client.rpc.SILENCE", 3600.0)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        with start(free_addresses(1)[0], peers=[address]) as d:
-            questions = node_of(d).founder_check._calls
-            wait_until(lambda: address in questions, "it asks")
-        assert questions[address].done()
-
-
-@needs_linux("a file that can't be read")
-def test_a_founder_that_cannot_read_which_addresses_are_taken_does_not_start(tmp_path: Path) -> None:
-    """A founder refuses to start if it can't read its file of addresses that belong to another cluster. It might
-    otherwise create a second cluster while the first is silent."""
-    own, other = free_addresses(2)
-    (tmp_path / TAKEN).symlink_to("/proc/self/mem")
-    with pytest.raises(StorageError, match="taken: can't be read"):
-        ReplicatedDict(tmp_path, address=own, peers=[other])
+        with start(free_addresses(1)[0], peers=[address]):
+            question, _ = silent.accept()
+        with question:
+            question.settimeout(60)
+            while question.recv(4096):  # until the node has hung up
+                pass

@@ -733,7 +733,7 @@ def test_a_member_that_has_lost_its_disk_is_refused(start: Start) -> None:
     assert founder.engine.identity_refusal(B, "id b") is None
     refusal = founder.engine.identity_refusal(B, "id new")
     received = refusal.replace(B, "localhost:7403")[:300]  # the handshake cuts it off there
-    for part in ("has lost its disk", "replidict remove localhost:7403 --node", "join=", "refusing node rejoin"):
+    for part in ("runs on another directory", "With peers=", "replidict remove localhost:7403", "join="):
         assert part in received
     assert "another node than the expected" in start(DISCOVERED).engine.identity_refusal(B, "id new")
 

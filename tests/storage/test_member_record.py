@@ -8,10 +8,9 @@ from typing import Any
 
 import pytest
 
-from replidict.fsm import commands as cmd
 from replidict.fsm.autopilot_state import AutopilotState
 from replidict.messages.discovery_messages import Promises
-from replidict.messages.peer_messages import Acknowledged, Entry
+from replidict.messages.peer_messages import Acknowledged
 from replidict.storage.directory import Directory, InitialState, without_cluster
 from replidict.storage.schema import Identity, Members, Recovered
 from tests.support.storage import Rig, crash_and_reopen, open_rig
@@ -157,24 +156,22 @@ def test_entering_a_cluster_survives_a_crash(tmp_path: Path) -> None:
         pytest.param(Members(4, ["a", "b"], []), id="joined"),
         pytest.param(Members(0, ["a"], []), id="alone"),
         pytest.param(Members(0, ["a", "b"], [], autopilot=DISCOVER), id="discover"),
+        pytest.param(Members(0, ["a", "b"], [], {"a": "id a", "b": "id b"}), id="peers"),
     ],
 )
-def test_only_a_founder_with_peers_may_begin_anew(tmp_path: Path, members: Members) -> None:
-    """A node that has joined, is a cluster by itself or uses `discover` is bound to its cluster from the start."""
+def test_only_a_founder_of_an_earlier_release_may_begin_anew(tmp_path: Path, members: Members) -> None:
+    """A node that has joined, is a cluster by itself or has created one with others is bound to it at once."""
     with closing(node_a(tmp_path, member_of(members))) as node:
-        assert not node.store.member.is_empty_founder
         assert not node.store.member.has_promised_nothing
 
 
 def test_a_vote_binds_a_founder_to_its_cluster(tmp_path: Path) -> None:
-    """Other nodes may rely on a founder once it has voted. It counts as empty until it has a log entry."""
+    """Other nodes may rely on a founder once it has voted."""
     with open_rig(tmp_path, founders=["a", "b"]) as node:
         member = node.store.member
-        assert (member.has_promised_nothing, member.is_empty_founder) == (True, True)
+        assert member.has_promised_nothing
         member.set_vote(1, "b")
-        assert (member.has_promised_nothing, member.is_empty_founder) == (False, True)
-        node.log.append([Entry(1, 1, cmd.NO_OP)])
-        assert (member.has_promised_nothing, member.is_empty_founder) == (False, False)
+        assert not member.has_promised_nothing
 
 
 def test_a_founder_that_begins_anew_keeps_nothing_of_its_old_cluster(tmp_path: Path) -> None:

@@ -17,10 +17,12 @@ import pytest
 from replidict import Options, ReplicatedDict
 from replidict.api.internals import core_of, let_attach
 from replidict.client.rpc import Client
+from replidict.node.lifecycle import node_runner
 from replidict.node.raft_node import RaftNode
 from replidict.raft.engine import Engine
 from replidict.runtime.threads import Latch
 from replidict.security import Mode, security_for
+from replidict.storage.directory import founded_by
 from replidict.testing.cluster import free_addresses as free_addresses
 from replidict.transport.tcp_transport import TcpTransport
 from tests.support.internals import copy_of
@@ -146,6 +148,15 @@ def cluster(root: Path, count: int = 3, **arguments: Any) -> Iterator[list[Dict]
         for node in nodes:
             assert node.wait_ready(30)
         yield nodes
+
+
+@contextmanager
+def founding_as_before_2() -> Iterator[None]:
+    """Within this block, a node with `peers=` and an empty directory is a member at once, as it was before 2.0."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(node_runner, "_bootstrap", lambda directory, settings: founded_by(settings.founders))
+        patch.setattr(node_runner, "take_correction", lambda store, address: None)
+        yield
 
 
 def wait_until(condition: Callable[[], bool], what: str, timeout: float = 120.0) -> None:

@@ -24,7 +24,7 @@ from dataclasses import asdict
 from importlib import import_module
 from typing import Any
 
-from replidict import Options, ReplicatedDict
+from replidict import TLS, Options, ReplicatedDict
 from replidict.addresses import split_address
 from replidict.errors import ReplidictError
 from replidict.fsm import commands as cmd
@@ -148,6 +148,7 @@ def run_node(config: dict[str, Any]) -> None:
         opened: ReplicatedDict[Any, Any] = ReplicatedDict(
             config["path"], address=config["address"], peers=config["peers"], join=config["join"],
             timeout=config["timeout"], options=Options(**config["options"]), **config.get("discovery", {}),
+            tls=TLS(**config["tls"]) if "tls" in config else None,
         )  # fmt: skip
     except (ReplidictError, ValueError) as error:
         lines.put({"failed": type(error).__name__, "message": str(error)})

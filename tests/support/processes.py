@@ -27,6 +27,7 @@ from typing import Any
 
 import psutil
 
+from replidict import TLS
 from tests.support.clusters import free_addresses, wait_until
 
 ROOT = Path(__file__).parents[2]
@@ -223,6 +224,10 @@ class Process:
     def protect(self, secret: str) -> None:
         """Use this secret from the next start on."""
         self._config["discovery"] = {"secret": secret}  # all releases pass these arguments on to the constructor
+
+    def use_tls(self, tls: TLS) -> None:
+        """Use these certificates from the next start on."""
+        self._config["tls"] = {"cert": str(tls.cert), "key": str(tls.key), "ca": str(tls.ca)}
 
     def start(self, *, cut: list[str] | None = None, wait: bool = True) -> Process:
         """Start the process. `cut` has the steps for `Scissors`, from the very beginning. Raises `Refused` if the dict

@@ -12,7 +12,7 @@ from replidict import Options, RemovedError, ReplicatedDict, ReplidictError, Sto
 from replidict.api.internals import recent_of
 from replidict.node.feature_level import FeatureLevel
 from replidict.storage import offline
-from tests.support.clusters import (
+from tests.support.clusters import cluster, (
     free_addresses,
     node_of,
     standing_still,
@@ -188,11 +188,12 @@ def test_the_lost_majority_of_a_recovered_cluster_stops_at_any_address(machines)
 def test_a_node_stays_where_it_is_while_the_others_would_not_recognize_it(tmp_path):
     """A node that was created with `peers=` is known by its address, so opening it at a new one is refused. The error
     says to keep the directory, whose address is unchanged."""
-    old, other, new = free_addresses(3)
-    ReplicatedDict(tmp_path, address=old, peers=[other]).close()
+    with cluster(tmp_path, 2) as nodes:
+        old, other = (d.status().address for d in nodes)
+    [new] = free_addresses(1)
     with pytest.raises(ValueError, match=f"can't move to {new} yet.*Keep this directory"):
-        ReplicatedDict(tmp_path, address=new, discover=[other])
-    assert offline.inspect(tmp_path).identity.address == old
+        ReplicatedDict(tmp_path / "n0", address=new, discover=[other])
+    assert offline.inspect(tmp_path / "n0").identity.address == old
 
 
 @pytest.mark.slow

@@ -321,8 +321,7 @@ def test_the_commands_are_for_one_machine(machines):
     for arguments in (restoring, ["recover", machines.path(0), "--yes"], ["restore", "--help"], ["recover", "--help"]):
         output = " ".join(run(address, *arguments).output.split())
         assert "on one machine only. A member that has lost its disk needs an empty directory instead" in output
-        assert "--help" in arguments or "Once they have joined, give this node --join too" in output
-        assert "--help" in arguments or "leave out --bootstrap and --peer" in output
+        assert "--help" in arguments or "start all nodes with the same --peer (peers=) or --discover" in output
 
 
 def test_a_freshly_restored_directory_has_lost_no_write(twins):
