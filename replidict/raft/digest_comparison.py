@@ -150,8 +150,8 @@ class DigestComparison:
         self._state.warn(
             "digests",
             f"the members differ at entry {index} of the log, and no majority of the voters agrees: {listing}. It is "
-            "unknown whose data is wrong, so all of them keep running. Compare their data. Then remove the wrong "
-            "member from the cluster, keep its directory, and let it join again with a new directory",
+            "unknown whose data is wrong, so all of them keep running. Compare their data. Then keep the wrong "
+            "member's directory, and start it with a new one. If it has join=, first remove it from the cluster",
             logging.ERROR,
         )
 
