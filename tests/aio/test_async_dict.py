@@ -361,6 +361,8 @@ def test_there_is_no_leader(tmp_path: Path) -> None:
                 await task
         await until(lambda: len(copy_of(a.sync).proposals._detached) == 1, "one write is given up")
 
+    with open_member(tmp_path, addresses, 0) as first, open_member(tmp_path, addresses, 1) as second:
+        assert first.wait_ready(60) and second.wait_ready(60)
     with open_member(tmp_path, addresses, 0, timeout=0.3) as member:
         asyncio.run(main(member.aio), debug=True)
         # The second member starts, so a leader can be elected.

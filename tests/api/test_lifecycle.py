@@ -662,8 +662,10 @@ def test_fork_while_others_write(any_dict: Dict) -> None:
 
 
 def _without_quorum(root: Path, **arguments: Any) -> Dict:
-    """Open a node whose peers are not running."""
-    return open_member(root, free_addresses(3), 0, **arguments)
+    """Open a member whose peers are not running."""
+    with cluster(root) as nodes:
+        addresses = [d.status().address for d in nodes]
+    return open_member(root, addresses, 0, **arguments)
 
 
 def assert_times_out(error: type[Exception], seconds: float, call: Callable[[], object]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from contextlib import contextmanager
 
 import pytest
@@ -48,6 +49,16 @@ def member(root, addresses, number, kind="own"):
                 yield d
 
 
+@contextmanager
+def two_of_three(root):
+    """Yield the two running members of a cluster of three, and all addresses. The third has lost its disk."""
+    with cluster(root, options=QUICK, timeout=60) as (first, second, third):
+        addresses = [d.status().address for d in (first, second, third)]
+        third.close()
+        shutil.rmtree(root / "n2")
+        yield first, second, addresses
+
+
 @pytest.fixture
 def stopped(tmp_path):
     """The addresses of a cluster of three that has the key "a", and was closed."""
@@ -69,8 +80,7 @@ def count_fallback_warnings(caplog):
 @pytest.mark.usefixtures("long_leader_wait")
 def test_a_first_read_sees_what_the_node_has_missed(tmp_path, kind, caplog):
     """The first read on a new or restarted node waits until the node has caught up, and logs no warning."""
-    addresses = free_addresses(3)
-    with member(tmp_path, addresses, 0) as first, member(tmp_path, addresses, 1):
+    with two_of_three(tmp_path) as (first, _, addresses):
         first["users"] = ["ann"]
         with member(tmp_path, addresses, 2, kind) as d:
             assert "users" in d
@@ -84,13 +94,12 @@ def test_a_first_read_sees_what_the_node_has_missed(tmp_path, kind, caplog):
 @pytest.mark.usefixtures("long_leader_wait")
 def test_aio_open_waits_for_the_first_read(tmp_path):
     """`aio.open` returns only when the copy is readable. Otherwise the first plain read would block the event loop."""
-    addresses = free_addresses(3)
 
     async def read():
         async with aio.open(tmp_path / "n2", address=addresses[2], peers=addresses, timeout=60) as a:
             return copy_of(a).is_readable, a["users"]
 
-    with member(tmp_path, addresses, 0) as first, member(tmp_path, addresses, 1):
+    with two_of_three(tmp_path) as (first, _, addresses):
         first["users"] = ["ann"]
         assert asyncio.run(read()) == (True, ["ann"])
 
@@ -224,11 +233,10 @@ def test_a_node_that_is_getting_its_first_data_raises(tmp_path, monkeypatch):
     """A new node that has a leader, but none of the cluster's data yet, raises `ReadTimeout` instead of answering from
     its empty copy.
     """
-    addresses = free_addresses(3)
     apply = Engine.apply
-    # Node 2 never applies an entry.
-    monkeypatch.setattr(Engine, "apply", lambda engine: engine.address == addresses[2] or apply(engine))
-    with member(tmp_path, addresses, 0) as first, member(tmp_path, addresses, 1) as second:
+    with two_of_three(tmp_path) as (first, second, addresses):
+        # Node 2 never applies an entry.
+        monkeypatch.setattr(Engine, "apply", lambda engine: engine.address == addresses[2] or apply(engine))
         first["a"] = 1
         steady_leader([first, second])
         wait_for_leader([first, second])

@@ -27,7 +27,15 @@ from replidict.runtime.threads import clock
 from replidict.storage.archive import upload
 from replidict.storage.archive.places import Folder
 from tests.support.archives import FragileFolder, Weather, files_in
-from tests.support.clusters import cluster, free_addresses, leader_of, node_of, open_member, wait_until
+from tests.support.clusters import (
+    cluster,
+    founding_as_before_2,
+    free_addresses,
+    leader_of,
+    node_of,
+    open_member,
+    wait_until,
+)
 from tests.support.command import stdout_of
 from tests.support.internals import runner_of
 
@@ -427,10 +435,10 @@ def test_a_founder_looks_again_if_the_archive_does_not_answer(archive, weather, 
 
 @pytest.mark.slow
 def test_founders_with_peers_leave_the_archive_of_another_cluster_alone(tmp_path, lost, caplog):
-    """If a new cluster that is created with `peers=` finds another cluster's data in its archive, it uploads nothing.
-    It logs the advice to restore, and reports an `archive_lag`."""
+    """If a cluster that was created with `peers=` before 2.0 finds another cluster's data in its archive, it uploads
+    nothing. It logs the advice to restore, and reports an `archive_lag`."""
     files = files_in(lost)
-    with cluster(tmp_path, 2, archive=lost, options=OFTEN) as nodes:
+    with founding_as_before_2(), cluster(tmp_path, 2, archive=lost, options=OFTEN) as nodes:
         increment_n(nodes[0], 1)
         wait_until(lambda: "replidict restore" in caplog.text, "the error is logged")
         assert all(node.status().archive_lag > 0 for node in nodes)

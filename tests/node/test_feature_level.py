@@ -30,7 +30,7 @@ from replidict.transport.handshake import Hello
 from replidict.version import LEVEL, OLDEST, THIS, Release
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import leader, until
-from tests.support.clusters import Dict, free_addresses, open_member, wait_until
+from tests.support.clusters import Dict, free_addresses, open_member, open_old_founder, wait_until
 from tests.support.internals import copy_of, runner_of
 from tests.support.link import HIGH, LOW, End, assert_refused
 from tests.support.wire import MODES, Certificates
@@ -46,7 +46,7 @@ def pop_needs_the_present_level(monkeypatch: pytest.MonkeyPatch) -> None:
 def alone(tmp_path: Path) -> Iterator[Dict]:
     """One of two running nodes in a cluster of three. The third member was never started."""
     addresses = free_addresses(3)
-    with open_member(tmp_path, addresses, 0) as first, open_member(tmp_path, addresses, 1):
+    with open_old_founder(tmp_path, addresses, 0) as first, open_old_founder(tmp_path, addresses, 1):
         first.wait_ready(30)
         yield first
 
@@ -99,7 +99,7 @@ def test_a_new_cluster_waits_for_no_program(tmp_path: Path, monkeypatch: pytest.
     """A new cluster has the highest level as soon as its last founder is there, even if others have written before."""
     monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
     addresses = free_addresses(3)
-    with open_member(tmp_path, addresses, 0) as first, open_member(tmp_path, addresses, 1):
+    with open_old_founder(tmp_path, addresses, 0) as first, open_old_founder(tmp_path, addresses, 1):
         first.set("k", 1, timeout=60)
         with open_member(tmp_path, addresses, 2):
             wait_until(lambda: first.status().feature_level == LEVEL, "the level has risen")

@@ -23,7 +23,7 @@ from replidict import (
     StorageError,
 )
 from replidict.messages.client_messages import JoinedAnswer, JoinRequest
-from replidict.messages.peer_messages import Change, Lineage, Verdict
+from replidict.messages.peer_messages import AddMember, Change, Lineage, Verdict
 from replidict.node.cluster.joining import Joiner
 from replidict.runtime.threads import Call
 from replidict.storage.directory import Directory
@@ -36,6 +36,7 @@ from tests.support.clusters import (
     free_addresses,
     leader_of,
     open_member,
+    open_old_founder,
     steady_leader,
     wait_for_leader,
     wait_until,
@@ -175,23 +176,10 @@ def test_a_node_of_another_cluster_does_not_join(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_founder_that_never_met_the_others(tmp_path: Path, stack: ExitStack) -> None:
-    """If a founder has never met the others, it can be restarted with a join= that names another founder, who needs its
-    vote. A new node that was first started with peers= by mistake can also be restarted with join=."""
-    *founders, newcomer = free_addresses(4)
-    open_member(tmp_path, founders, 1).close()
-    open_member(tmp_path, [*founders, newcomer], 3).close()
-    stack.enter_context(open_member(tmp_path, founders, 0))
-    for name, address in ("n1", founders[1]), ("n3", newcomer):
-        d = stack.enter_context(ReplicatedDict(tmp_path / name, address=address, join=founders[0], timeout=60))
-        assert d.wait_ready(30)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("share", [False, True])
 def test_a_cluster_of_one_is_not_the_one_of_its_peers(tmp_path: Path, share: bool) -> None:
-    """A node that created a cluster alone can't be opened with peers= that never joined it. Both solutions that the
-    error names work."""
+    """A node that created a cluster alone can't be opened with peers= that never joined it. It can be emptied, or
+    let the others join."""
     addresses = free_addresses(3)
     own, *others = addresses
     path = tmp_path / "alone"
@@ -200,7 +188,7 @@ def test_a_cluster_of_one_is_not_the_one_of_its_peers(tmp_path: Path, share: boo
         if share:  # the node is already running
             with pytest.raises(ValueError, match=f"{own} created a cluster alone"):
                 ReplicatedDict[Any, Any](path, address=own, peers=others, share=True)
-    with pytest.raises(ValueError, match=f"an empty directory.* leave out peers= .*join={own}"):
+    with pytest.raises(ValueError, match=r"To keep its data.*replidict recover"):
         ReplicatedDict[Any, Any](path, address=own, peers=others, share=share)
 
     # The first solution: start with an empty directory.
@@ -326,13 +314,14 @@ def test_a_member_that_was_away_stops_nobody(tmp_path: Path, stack: ExitStack) -
 
 @pytest.mark.slow
 def test_a_founder_does_not_join(tmp_path: Path, stack: ExitStack) -> None:
-    """A new node can't join with the address of a founder that has not been started yet, or with the leader's."""
+    """A new node can't join with the address of a founder of an earlier release that has never started, or with the
+    leader's."""
     addresses = free_addresses(3)
-    nodes = [stack.enter_context(open_member(tmp_path, addresses, number)) for number in (0, 1)]
+    nodes = [stack.enter_context(open_old_founder(tmp_path, addresses, number)) for number in (0, 1)]
     leader = leader_of(nodes)
     for address in (addresses[2], address_of(leader)):
         with pytest.raises(ReplidictError, match="is a founding member"):
-            runner_of(nodes[0]).cluster.admit(address, "0" * 32, True, 30)
+            runner_of(nodes[0]).cluster.admit(AddMember(address, True, "0" * 32), 30)
     with pytest.raises(ReplidictError, match=r"with peers=, like the other .*, or remove it from the cluster first"):
         open_joining(tmp_path, addresses[2], nodes[0])
     nodes.append(stack.enter_context(open_member(tmp_path, addresses, 2)))

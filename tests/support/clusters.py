@@ -159,6 +159,12 @@ def founding_as_before_2() -> Iterator[None]:
         yield
 
 
+def open_old_founder(root: Path, addresses: list[str], number: int, **arguments: Any) -> Dict:
+    """Like `open_member`, for a cluster that a majority has created before 2.0. Its other founders need not start."""
+    with founding_as_before_2():
+        return open_member(root, addresses, number, **arguments)
+
+
 def wait_until(condition: Callable[[], bool], what: str, timeout: float = 120.0) -> None:
     """Wait until a condition is true. If it takes too long, the test fails, and the message says `what` it waited
     for. A costly condition is checked less often, which leaves the processor to whatever is being waited for."""

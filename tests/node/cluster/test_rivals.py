@@ -338,7 +338,7 @@ def test_a_single_dict_grows_as_advised(tmp_path, has_other_address):
     with closing(Machines(tmp_path / "my data")) as machines:
         machines.start(0, address=free_addresses(1)[0] if has_other_address else None, discover=None)["old"] = True
         machines.stop(0)
-        with pytest.raises(ValueError, match="move it" if has_other_address else "the same discover=") as raised:
+        with pytest.raises(ValueError, match="move it" if has_other_address else "same peers= or discover=") as raised:
             machines.start(0)
         _, _, arguments = str(raised.value).partition(": replidict recover ")
         assert recover(*shlex.split(arguments), answer="y\n").exit_code == 0
@@ -348,11 +348,11 @@ def test_a_single_dict_grows_as_advised(tmp_path, has_other_address):
 
 
 @pytest.mark.slow
-def test_a_lone_node_with_peers_grows_as_advised(machines):
-    """A node that already has its address needs only `discover=`."""
+def test_a_lone_node_grows_with_discover(machines):
+    """A node that already has its address needs only `discover=`, even after `peers=` was refused."""
     machines.start(0, discover=None)["old"] = True
     machines.stop(0)
-    with pytest.raises(ValueError, match="leave out peers= and give all nodes the same discover="):
+    with pytest.raises(ValueError, match="created a cluster alone"):
         machines.start(0, discover=None, peers=machines.addresses)
     for number in ALL:
         machines.start(number)

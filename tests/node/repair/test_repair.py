@@ -17,7 +17,7 @@ from unittest import mock
 
 import pytest
 
-from replidict import Options, ReadTimeout, RemovedError, ReplicatedDict, ReplidictError, StorageError
+from replidict import Options, ReadTimeout, RemovedError, ReplicatedDict, StorageError
 from replidict.node.repair import steps
 from replidict.node.repair.files import DAMAGED, MEMBER, REPAIR
 from replidict.raft.replication import Replication
@@ -27,7 +27,7 @@ from replidict.storage.high_water_mark import read_mark
 from replidict.storage.state.journal import LARGE_KEYS
 from replidict.transport import unix
 from tests.support import serving
-from tests.support.clusters import free_addresses, wait_until
+from tests.support.clusters import founding_as_before_2, free_addresses, wait_until
 from tests.support.platforms import needs_linux
 from tests.support.repairs import damage_database, wait_for_voters
 from tests.support.wire import SECRET, Certificates
@@ -379,15 +379,16 @@ def test_a_removed_member_is_not_repaired(trio):
 
 
 @pytest.mark.slow
-def test_two_wiped_founders_do_not_replace_the_last_copy(trio):
-    """If two of three members were wiped and have created an empty cluster with the same id and addresses, the damaged
-    third member refuses to repair itself from them."""
-    for number, d in enumerate((trio.first, trio.second)):
-        d.close()
-        shutil.rmtree(trio.root / f"n{number}")
-    assert all(d.wait_ready(60) for d in [trio.open(0), trio.open(1)])
-    damage_database(trio.path)
-    trio.refuses("created anew.*only copy", timeout=3)
+def test_two_wiped_founders_do_not_replace_the_last_copy(tmp_path):
+    """Before 2.0, two of three members could be wiped, and create an empty cluster with the same id and addresses. The
+    damaged third member refuses to repair itself from them."""
+    with founding_as_before_2(), Trio(tmp_path) as trio:
+        for number, d in enumerate((trio.first, trio.second)):
+            d.close()
+            shutil.rmtree(trio.root / f"n{number}")
+        assert all(d.wait_ready(60) for d in [trio.open(0), trio.open(1)])
+        damage_database(trio.path)
+        trio.refuses("created anew.*only copy", timeout=3)
 
 
 @pytest.mark.slow
@@ -429,14 +430,10 @@ def test_one_repair_a_day(trio, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("share", [False, True])
-def test_the_errors_of_a_wiped_member_name_the_cause(trio, share):
-    """A member whose directory is empty is not repaired, because its volume may just not be mounted. Its errors name
-    that cause instead of a missing majority."""
+def test_a_wiped_member_is_replaced_without_a_repair(trio, share):
+    """A member whose directory is empty has no files to repair. It takes its old place as a new node."""
     shutil.rmtree(trio.path)
     d = trio.open(share=share)
-    wait_until(lambda: "an operator" in (d.status().waiting_for or ""), "a peer has refused it")
-    for call in (lambda: d.set("key", 1, timeout=0.2), lambda: d.barrier(timeout=0.2)):
-        with pytest.raises(ReplidictError, match=r"empty directory.*not mounted.*remove .* join=") as raised:
-            call()
-        assert "waiting for a majority" not in str(raised.value)
+    assert d.get("key", linearizable=True) == VALUE
+    wait_for_voters(d)
     assert d.status().repaired_at is None

@@ -380,12 +380,12 @@ def test_other_options_after_a_reload(tmp_path: Path, monkeypatch: pytest.Monkey
 
 def test_the_program_logs_for_the_node(tmp_path, caplog, begin_with):
     """Log records of the node process are logged in the program, under the same logger's name."""
-    begin_with("from replidict.transport import dialing; dialing.MISSED_AFTER = 0.0")
+    begin_with("from replidict.node.cluster import discovery; discovery.MISSED_AFTER = 0.0")
     addresses = free_addresses(2)
     with open_shared(tmp_path / "d", address=addresses[0], peers=addresses[1:]) as d:
         assert d.status().address == addresses[0]
-        wait_until(lambda: f"no connection to {addresses[1]}" in caplog.text, "it is logged here")
-    assert {record.name for record in caplog.records} >= {"replidict.transport.dialing"}
+        wait_until(lambda: f"an answer from {addresses[1]}" in caplog.text, "it is logged here")
+    assert {record.name for record in caplog.records} >= {"replidict.node.cluster.discovery"}
 
 
 def test_a_child_never_opens_what_its_parent_has_open(tmp_path: Path) -> None:
