@@ -551,7 +551,7 @@ def test_the_configuration_says_who_is_at_an_address(tmp_path: Path) -> None:
         assert "was first and is now second" in str(refusal_for(nodes[0], "second"))
 
         # Now the configuration names the id "second".
-        runner_of(nodes[0]).cluster.admit(address, "second", False, 30)
+        runner_of(nodes[0]).cluster.admit(AddMember(address, False, "second"), 30)
         for node in nodes:
             node.barrier()
             assert refusal_for(node, "second") is None
