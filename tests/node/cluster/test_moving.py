@@ -12,7 +12,8 @@ from replidict import Options, RemovedError, ReplicatedDict, ReplidictError, Sto
 from replidict.api.internals import recent_of
 from replidict.node.feature_level import FeatureLevel
 from replidict.storage import offline
-from tests.support.clusters import cluster, (
+from tests.support.clusters import (
+    cluster,
     free_addresses,
     node_of,
     standing_still,
