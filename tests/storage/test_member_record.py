@@ -155,7 +155,7 @@ def test_entering_a_cluster_survives_a_crash(tmp_path: Path) -> None:
     [
         pytest.param(Members(4, ["a", "b"], []), id="joined"),
         pytest.param(Members(0, ["a"], []), id="alone"),
-        pytest.param(Members(0, ["a", "b"], [], autopilot=DISCOVER), id="discover"),
+        pytest.param(Members(0, ["a", "b"], [], {"a": "id a", "b": "id b"}, autopilot=DISCOVER), id="discover"),
         pytest.param(Members(0, ["a", "b"], [], {"a": "id a", "b": "id b"}), id="peers"),
     ],
 )
