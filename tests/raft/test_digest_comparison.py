@@ -83,7 +83,8 @@ def test_a_changed_row_is_found_when_its_file_is_opened(tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / "replidict.db", isolation_level=None)) as db:
         crc = schema.state_crc(1, encode_key("key"), encode("other"), 1)
         db.execute("UPDATE state SET value = ?, crc = ?", (encode("other"), crc))
-    with pytest.raises(StorageError, match=r"diverged from the state that this node had at entry \d+ .* with a new directory"):
+    advice = r"diverged from the state that this node had at entry \d+ .* with a new directory"
+    with pytest.raises(StorageError, match=advice):
         ReplicatedDict(tmp_path)
     done = CliRunner().invoke(main, ["inspect", str(tmp_path)])
     assert done.exit_code == 5 and "diverged" in done.output
