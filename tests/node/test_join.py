@@ -41,6 +41,7 @@ from tests.support.clusters import (
     wait_for_leader,
     wait_until,
     wire_of,
+    without_a_quorum,
 )
 from tests.support.internals import copy_of, runner_of
 from tests.support.wire import SECRET, Certificates, security_arguments
@@ -483,15 +484,14 @@ def test_stopped_while_it_changes_the_members(tmp_path: Path, removed: bool) -> 
 @pytest.mark.slow
 def test_a_change_that_runs_out_of_time_gives_its_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a membership change times out during a retry, the error still says why the earlier attempt failed."""
-    addresses = free_addresses(3)
-    with open_member(tmp_path, addresses, 0) as alone:
+    with without_a_quorum(tmp_path) as alone:
         node = copy_of(alone)
         call = node.call
         # The node's thread gets to the first request, but not to the second.
         behaviours = iter([call, lambda function: Call(function, None)])
         monkeypatch.setattr(node, "call", lambda function: next(behaviours, call)(function))
         with pytest.raises(NotCommitted, match="no leader could be reached"):
-            alone.remove_peer(addresses[1], timeout=2)
+            alone.remove_peer(alone.status().peers[0], timeout=2)
 
 
 @pytest.mark.further_cases_exhaustive
