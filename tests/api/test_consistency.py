@@ -397,13 +397,6 @@ def test_an_update_through_a_view_uses_the_set_of_a_subclass(tmp_path):
         assert view["n"] == 2 and d.ttl("n") is not None
 
 
-def test_the_warning_of_update_names_the_caller(d):
-    """It doesn't point at the view's own code."""
-    with pytest.warns(UserWarning, match="stores 'ttl' as a key") as warned:
-        d.with_consistency(linearizable=True).update(a=1, ttl=5)
-    assert warned[0].filename == __file__
-
-
 def test_repr_never_waits(nodes):
     """A debugger may ask at any time."""
     leader, follower = nodes

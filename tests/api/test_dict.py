@@ -230,27 +230,26 @@ def test_update_takes_what_has_keys(d: Dict) -> None:
     assert list(d.items()) == [("x", "xx"), ("y", "yy"), ("p", 1), ("self", 2), ("other", 3)]
 
 
-@pytest.mark.parametrize("name", ["ttl", "lease", "fence", "timeout"])
-def test_update_warns_of_an_option_that_is_a_key(d: Dict, name: str) -> None:
-    """`update(ttl=60)` stores a key named "ttl", as with `dict`. A warning at the caller's line says how to give the
-    option instead. The same is true for the other options of `set`, for coroutines and in transactions."""
+@pytest.mark.parametrize("name", ["ttl", "lease", "keep_ttl", "fence", "timeout"])
+def test_update_refuses_an_option_beside_its_items(d: Dict, name: str) -> None:
+    """`update(items, ttl=60)` stores nothing, and says how to write the option and how to write the key. The same is
+    true for the other options of `set`, and for every kind of mapping. Keywords alone are keys, as in a `dict`."""
     named: Any = {name: 60}
-    calls: list[Callable[[], object]] = [
-        lambda: d.update({"a": 1}, **named),
-        lambda: asyncio.run(_update_with_asyncio(d, named)),
-        lambda: d.transact(lambda t: t.update({"a": 1}, **named)),
+    updates: list[Callable[..., object]] = [
+        d.update,
+        d.sub("a/").update,
+        d.with_consistency(linearizable=True).update,
+        lambda *items, **keywords: asyncio.run(d.aio.update(*items, **keywords)),
+        lambda *items, **keywords: d.transact(lambda t: t.update(*items, **keywords)),
     ]
-    for call in calls:
+    for update in updates:
         d.clear()
-        with pytest.warns(UserWarning, match=rf"set_many\(items, {name}=\.\.\.\)") as warned:
-            call()
-        assert d == {"a": 1, name: 60}
-        assert warned[0].filename == __file__
-    d.update({name: 5})  # no warning: this is clearly a key
-
-
-async def _update_with_asyncio(d: Dict, named: Any) -> None:
-    await d.aio.update({"a": 1}, **named)
+        for items in ({"a": 1}, {}):
+            with pytest.raises(TypeError, match=rf"write set.*, {name}=.* write update\(\{{\*\*items, '{name}': "):
+                update(items, **named)
+        assert not d
+        update(**named)
+        assert list(d.values()) == [60]
 
 
 def test_set_many_has_the_options_of_set(d: Dict) -> None:
@@ -340,9 +339,40 @@ def test_delete_many_refuses_pairs(d: Dict) -> None:
         lambda: d.transact(lambda t: t.delete_many(t.items())),
     ]
     for call in calls:
-        with pytest.raises(TypeError, match=r"is a key with its value.* \[key for key, _ in pairs\]"):
+        with pytest.raises(TypeError, match=r"is a key with its value.*\[key for key, _ in pairs\]"):
             call()
     assert d == {"p/1": 2, "p/2": "two"}
+
+
+REMOVALS: dict[str, Callable[[Any, Any], object]] = {
+    "delete": lambda d, key: d.delete(key),
+    "del": operator.delitem,
+    "pop": lambda d, key: d.pop(key, None),
+    "expire": lambda d, key: d.expire(key, 60),
+    "coroutine": lambda d, key: asyncio.run(d.aio.delete(key)),
+    "del in a transaction": lambda d, key: d.transact(operator.delitem, key),
+    "pop in a transaction": lambda d, key: d.transact(lambda t: t.pop(key, None)),
+}
+
+
+def test_a_scanned_pair_is_no_key(any_dict: Dict) -> None:
+    """`for key in d.scan(): d.delete(key)` raises `TypeError`, and so does every other way to remove one key."""
+    any_dict.update({"a/1": "ann", "b/1": "bob"})
+    for view in (any_dict, any_dict.sub("a/"), any_dict.sub("b/")):
+        for remove in REMOVALS.values():
+            for pair in view.scan():
+                with pytest.raises(TypeError, match=r"is a key with its value.*`for key, _ in pairs:`"):
+                    remove(view, pair)
+    assert any_dict == {"a/1": "ann", "b/1": "bob"}
+
+
+def test_a_key_that_looks_like_a_pair_can_be_removed(d: Dict) -> None:
+    """A tuple that is a key is removed, even if it also equals a (key, value) pair of the dict."""
+    for name, remove in REMOVALS.items():
+        d.update({"a": 1, ("a", 1): 0})
+        assert not d.delete(("a", 1), revision=d.revision + 1) and not d.delete(("a", 2))
+        remove(d, ("a", 1))
+        assert d.ttl(("a", 1)) if name == "expire" else d == {"a": 1}
 
 
 def test_delete_many_removes_keys_that_look_like_pairs(d: Dict) -> None:
