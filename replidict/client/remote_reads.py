@@ -16,12 +16,13 @@ from typing_extensions import override
 
 from replidict.client.link import NodeLink
 from replidict.errors import ReplidictError
+from replidict.fsm.commands import Operation, names_touched
 from replidict.fsm.coordination import CoordinationState
 from replidict.local_copy.reads import QueryRead, Read, Reads
 from replidict.messages import copy_messages as msg
 from replidict.messages.effects import Answer, Page, Row
 from replidict.messages.failures import unpack
-from replidict.messages.queries import NOTHING_BUT_ORDER, encode_query
+from replidict.messages.queries import NOTHING_BUT_ORDER, Find, encode_query
 
 IN_FLIGHT = 1000
 """The maximum number of reads that the node has not answered yet."""
@@ -93,6 +94,8 @@ class RemoteReads(Reads):
         read = self._sent.pop(answer.number, None)
         if isinstance(read, QueryRead):
             read.result = replace(answer, rows=read.rows) if read.rows else answer
+            if isinstance(read.query, Find):  # some of its keys may be gone
+                self.forget(read.query.keys)
             self._remember(read.result.rows[: RECENT_ROWS // 10])
         if read is not None:
             error = None if answer.error is None else unpack(*answer.error)
@@ -105,6 +108,17 @@ class RemoteReads(Reads):
                 self.recent[row.key] = row.value
             if len(self.recent) > RECENT_ROWS:
                 del self.recent[next(iter(self.recent))]
+
+    def recent_keys_of(self, operation: Operation) -> list[bytes]:
+        """Return the keys in `recent` that an operation may change. Any thread may call this."""
+        if not self.recent or names_touched(operation, "prefix"):
+            return list(self.recent)
+        return [key for key in operation.named_keys() if key in self.recent]
+
+    def forget(self, keys: list[bytes]) -> None:
+        """Remove encoded keys from `recent`."""
+        for key in keys:
+            self.recent.pop(key, None)
 
     def take_abandoned(self) -> list[int]:
         """Forget the sent reads whose callers have stopped waiting, and return their numbers. That makes room for more,

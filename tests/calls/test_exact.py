@@ -1,4 +1,4 @@
-"""`exact=`: a typed value is read back as it was written, or its write warns or is refused."""
+"""`exact=`: a typed value is read back as it was written, or its write is refused."""
 
 import asyncio
 import random
@@ -26,13 +26,11 @@ from tests.support.random_classes import content, random_case
 def outcome(t, prefix, kind, value, exact):
     """Write a value, and say what became of it."""
     view = t.sub(prefix, type=kind, exact=exact)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        try:
-            view["k"] = value
-        except EncodingError:
-            return "refused"
-    return ("warned, " if caught else "") + ("equal" if content(view["k"]) == content(value) else "changed")
+    try:
+        view["k"] = value
+    except EncodingError:
+        return "refused"
+    return "equal" if content(view["k"]) == content(value) else "changed"
 
 
 @pytest.fixture
@@ -44,8 +42,8 @@ def d(dict_of_module):
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("first", range(0, 600, 200))
 def test_no_value_changes_silently(replidict_dict, first):
-    """For random classes and values, a typed write warns if and only if the value would be read back changed.
-    `exact=False` stores the same without a warning, and `exact=True` either keeps the value or refuses it."""
+    """For random classes and values, a typed write is refused if the value would be read back changed.
+    `exact=False` stores the changed value, and `exact=True` either keeps the value or refuses it."""
     d = replidict_dict
     seen = Counter()
     for seed in range(first, first + 200):
@@ -54,14 +52,15 @@ def test_no_value_changes_silently(replidict_dict, first):
             converter_for(kind)
         except (TypeError, ValueError, pydantic.PydanticUserError):
             continue
-        d._core.keyspace.warned.clear()
-        with d.transaction() as t:
+        with d.transaction() as t, warnings.catch_warnings():
+            warnings.filterwarnings("ignore", ".*has no tag")
             found = tuple(outcome(t, f"{seed}/{exact}/", kind, value, exact) for exact in (None, False, True))
-            assert repr(t.get(f"{seed}/None/k")) == repr(t.get(f"{seed}/False/k")), seed
+            if found[0] == "equal":
+                assert repr(t[f"{seed}/None/k"]) == repr(t[f"{seed}/False/k"]), seed
         assert found in {
             ("equal", "equal", "equal"),
-            ("warned, changed", "changed", "equal"),
-            ("warned, changed", "changed", "refused"),
+            ("refused", "changed", "equal"),
+            ("refused", "changed", "refused"),
             ("refused", "refused", "equal"),
             ("refused", "refused", "refused"),
         }, (seed, value)
@@ -78,16 +77,25 @@ class Payment(BaseModel):
 PAYMENT = Payment(account="123456789012", pin="1234")
 
 
-def test_a_warning_names_the_field_and_the_argument_once(d):
-    """If fields of a model would be read back changed, each field gets one warning, which names it and suggests
-    `exact=True`. The warning doesn't show the value."""
+def test_a_masked_field_is_refused_until_the_program_chooses(d):
+    """If fields of a model would be read back changed, nothing is stored. The error names each field once, and both
+    values of `exact=`. It doesn't show the value."""
     # `Payment` masks its account number, and leaves out its pin, when it is serialized.
-    with pytest.warns(UserWarning, match="exact=True") as caught:
-        d.sub("a/", type=list[Payment])["k"] = [PAYMENT, PAYMENT]
-    # A second warning for the same fields would be an error here.
-    d.sub("b/", type=Payment)["k"] = PAYMENT
-    assert sorted(str(each.message).split()[0] for each in caught) == ["Payment.account", "Payment.pin"]
-    assert all(each.filename == __file__ and "9012" not in str(each.message) for each in caught)
+    view = d.sub("a/", type=list[Payment])
+    for write in (
+        lambda value: view.set("k", value),
+        lambda value: view.update(k=value),
+        lambda value: view.transact(lambda t: t.set("k", value)),
+        lambda value: asyncio.run(view.aio.set("k", value)),
+        view.queue("jobs/").put,
+        view.stream("log/").append,
+    ):
+        with pytest.raises(EncodingError, match=r"'a/.*exact=True.*exact=False") as caught:
+            write([PAYMENT, PAYMENT])
+        assert sorted(re.findall(r"Payment\.\w+", str(caught.value))) == ["Payment.account", "Payment.pin"]
+        assert "9012" not in str(caught.value)
+    assert not d
+    d.sub("a/", type=list[Payment], exact=False)["k"] = [PAYMENT]
     assert d["a/k"][0] == {"account": "****9012", "proof": b"YWJj"}
 
 
@@ -156,8 +164,7 @@ class Tidy(BaseModel):
 
 @pytest.mark.parametrize("exact", [None, True])
 def test_coercion_and_tidying_pass(d, exact):
-    """A value that is only normalized by the model's own validators and type coercion is stored without a warning or an
-    error."""
+    """A value that is only normalized by the model's own validators and type coercion is stored without an error."""
     view = d.sub("v/", type=Tidy, exact=exact)
     view["k"] = Tidy.model_construct(email="Ann@Example.com", tags=["b", "a", "b"], scores=[1], role="Guest")
     assert view["k"] == Tidy(email="ann@example.com", tags=["a", "b"], scores=(1.0,), folder=Path("/srv"))
