@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import (
     Callable,
     Collection,
@@ -23,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 from typing_extensions import override
 
 from replidict.api.core import ABSENT, D, DictCore, K, T, Unpicklable, V
-from replidict.calls.lost_changes import check_read, note_update
+from replidict.calls.lost_changes import check_read
 from replidict.messages.effects import Row
 from replidict.messages.queries import Find
 from replidict.options import Seconds
@@ -47,7 +46,7 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
     `view.copy()` instead. `repr` never waits.
 
     Writes are the dict's own, and have the dict's timeout. So `pop`, `popitem`, `setdefault`, `update` and `clear` are
-    atomic, but `view[key] += 1` is not.
+    atomic, and `view[key] += 1` raises `TransactionConflict` rather than overwrite another write.
 
     The view is thread-safe. It keeps its dict open, and need not be closed itself. Its reads block, so coroutines pass
     the options to each call of `d.aio` instead.
@@ -116,10 +115,10 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
         return self._core.run(self._core.fetching, query, self._linearizable, self._max_staleness, self._timeout)
 
     def _value_of(self, key: K, row: Row) -> V:
-        """Decode a fetched value, and warn of a mistake such as `view[key].append(item)`."""
+        """Decode a fetched value, and check for a mistake such as `view[key].append(item)`."""
         core = self._core
         value: V = core.codec.decode(key, row.value)
-        check_read(core.keyspace, core.codec, key, value)
+        check_read(core.keyspace, core.codec, key, value, row.revision)
         return value
 
     @override
@@ -128,10 +127,6 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
             return self._caught_up()[key]
         if (row := self._fetch(query)) is None:
             raise KeyError(key)
-        # Let `view[key] += 1` detect a lost update, as `d[key] += 1` does.
-        warned = self._core.keyspace.warned
-        if warned.reads_to_check > 0 and self._core.copy.unconfirmed_reads is None:
-            note_update(warned, sys._getframe(), key, row.revision)
         return self._value_of(key, row)
 
     @overload

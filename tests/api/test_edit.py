@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from textwrap import indent
+from warnings import catch_warnings
 
 import pytest
 
@@ -292,13 +293,16 @@ PLACES = ["module", "function", "coroutine"]
 
 LOST_ASSIGNMENTS = [
     "cart = [item for item in cart if item != 1]",
-    "cart.append(3); cart = cart[-2:]",
     "cart = sorted(cart); cart = cart[:1]",
     "if cart:\n cart = []\nelse:\n cart.append(1)",
 ]
 
 HARMLESS_ASSIGNMENTS = [
     "cart += [3]",
+    "cart.append(3); cart = cart[-2:]",
+    "cart = sorted(cart); '{cart}'.format(**locals())",
+    "try:\n cart = sorted(cart); int('x')\nexcept ValueError:\n str(cart)",
+    "cart = sorted(cart)\ndef show():\n return cart",
     "cart = None",
     "cart = sorted(cart); d['cart'] = cart",
     "if not cart:\n cart = []",
@@ -308,20 +312,21 @@ HARMLESS_ASSIGNMENTS = [
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_an_assignment_that_is_never_read_gets_a_warning(d, place):
-    """Assigning to the block's variable gets one warning, which points at the program and says what to write."""
+def test_an_assignment_that_is_never_read_is_refused(d, place):
+    """A block that only assigns to its variable raises an error that says what to write, and ends its turn."""
     for block in LOST_ASSIGNMENTS:
-        with pytest.warns(LostChangeWarning, match=r"edit of 'cart'.*cart\[:\] =") as warned:
+        with pytest.raises(LostChangeWarning, match=r"edit of 'cart'.*cart\[:\] ="), catch_warnings(action="ignore"):
             run_block(d, place, block)
-        assert [each.filename for each in warned] == ["<string>"]
+        assert d["cart"] == [2, 1]
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_a_block_may_reuse_its_variable(d, place, recwarn):
-    """There is no warning if the variable still has the value, has another type, or is read."""
+def test_a_block_may_reuse_its_variable(d, place):
+    """There is no error if the variable still has the value, has another type or is read, or if the value itself has
+    changed."""
     for block in HARMLESS_ASSIGNMENTS:
         run_block(d, place, block)
-        assert LostChangeWarning not in [each.category for each in recwarn], block
+        assert d["cart"][-1] == 0, block
 
 
 @pytest.mark.slow

@@ -444,7 +444,7 @@ def test_values_are_copies(d: Dict) -> None:
     """Changing an object that was read or written in a transaction does not change the value in the dict."""
     d["list"] = [1]
     with d.transaction() as t:
-        with pytest.warns(LostChangeWarning):
+        with pytest.raises(LostChangeWarning):
             t["list"].append(2)
         written_list = [5]
         t["mine"] = written_list

@@ -1,4 +1,4 @@
-"""A statement that changes a value which it has only just read gets a warning. No other statement does."""
+"""A statement that changes a value which it has only just read raises an error. No other statement does."""
 
 from __future__ import annotations
 
@@ -7,18 +7,25 @@ import ast
 import asyncio
 import dis
 import inspect
+import logging
 import pickle
 import warnings
 from contextlib import suppress
 from dataclasses import dataclass, field
+from decimal import Decimal
+from functools import partial
 from pathlib import Path
 
+import attrs
+import msgspec
+import pydantic
 import pytest
 
-from replidict import LostChangeWarning, ReplicatedDict
+from replidict import LostChangeWarning, ReplicatedDict, ReplidictError, TransactionConflict
 from replidict.calls import lost_changes
 from replidict.calls.lost_changes import MUTATORS, MUTATORS_WITH_RESULT
 from tests.support.clusters import QUICK, wait_until
+from tests.support.concurrency import raised_by
 from tests.support.tiers import EFFORT
 
 VALUES = {"dict": {"n": 1, "list": [1], "dict": {"n": 1}}, "list": [2, 1], "set": {1}, "bytes": bytearray(1), "n": 1}
@@ -32,8 +39,6 @@ d["dict"]["dict"]["n"] = 2
 d["dict"]["list"].append(2)
 d["dict"]["list"] += [2]
 d["dict"].update(n=2)
-d["dict"].pop("n")
-d["dict"].setdefault("new", 1)
 d["dict"].setdefault("new", []).append(1)
 d["dict"].get("list").append(1)
 d["dict"].get("list", []).append(1)
@@ -54,6 +59,9 @@ y = d["dict"]["n"] = 2
 (lambda: d["list"].append(1))()
 for d["dict"]["n"] in x: pass
 """.strip().splitlines()
+
+DISCARDING = ['d["dict"].pop("n")', 'd["dict"].setdefault("new", 1)']
+"""These lose a change too, except in an interactive session, which uses the result by printing it."""
 
 KEPT = """
 __import__("functools").lru_cache(d.get)("list").append(3)
@@ -105,37 +113,45 @@ def d(d):
     return d
 
 
-def warnings_of(statement, d, mode="exec"):
-    """Run a statement in a module, as in an interactive session, or in a function. Return its warnings."""
+def run(statement, d, mode="exec"):
+    """Run a statement in a module, as in an interactive session, or in a function."""
     if mode == "function":
         statement = f"def function(d=d, x=x, o=o):\n {statement}\nfunction()"
     flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
     code = compile(f"{statement}\n", "<program>", "single" if mode == "single" else "exec", flags)
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        result = eval(code, {"d": d, "x": [1], "o": Basket()})
-        if inspect.iscoroutine(result):
-            asyncio.run(result)
-    return caught
+    result = eval(code, {"d": d, "x": [1], "o": Basket()})
+    if inspect.iscoroutine(result):
+        asyncio.run(result)
+
+
+def refusal_of(statement, d, mode="exec"):
+    """Run a statement, and return the text of its `LostChangeWarning`, or None. No filter of warnings affects that."""
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            run(statement, d, mode)
+    except LostChangeWarning as error:
+        return str(error)
+    return None
 
 
 @pytest.mark.parametrize("mode", ["exec", "single", "function"])
-def test_which_statements_get_a_warning(d, mode):
-    """Each statement in `LOST` changes a temporary copy of a value, and gets one `LostChangeWarning`. No statement in
-    `KEPT` gets one. The same holds in a transaction."""
-    for statement in LOST + KEPT:
-        d.update(VALUES)
-        direct = warnings_of(statement, d, mode)
+def test_which_statements_are_refused(d, mode):
+    """Each statement in `LOST` would change a temporary copy of a value. It raises `LostChangeWarning`, and stores
+    nothing. No statement in `KEPT` is refused. The same holds in a transaction."""
+    lost = LOST if mode == "single" else LOST + DISCARDING
+    for statement in LOST + DISCARDING + KEPT:
+        revision = d.set_many(VALUES)
+        assert bool(refusal_of(statement, d, mode)) == (statement in lost), statement
+        assert d.revision == revision or statement not in lost
         with d.transaction() as t:
-            within = warnings_of(statement, t, mode)
+            assert bool(refusal_of(statement, t, mode)) == (statement in lost), statement
             t.update(VALUES)
-        for caught in (direct, within):
-            expected = [(LostChangeWarning, "<program>")] * (statement in LOST)
-            assert [(each.category, each.filename) for each in caught] == expected, statement
+            t.pop("new", None)
 
 
 def test_every_way_to_read(any_dict):
-    """Changing a value right after reading it gives a warning that recommends `edit`, also on a sub-dict and in a
-    coroutine. Assigning the value to a variable first gives none."""
+    """Changing a value right after reading it raises an error that recommends `edit`, also on a sub-dict and in a
+    coroutine. Assigning the value to a variable first raises none."""
     any_dict.update({"a/list": [], "b/list": []})
     for prefix in ("a/", "b/"):
         for read in [
@@ -144,11 +160,13 @@ def test_every_way_to_read(any_dict):
             '(await d.aio.get("list"))',
             '(await d.aio.get("list", linearizable=True))',
             '(await d.aio.setdefault("list", []))',
+            '(await d.aio.setdefault("new", []))',
+            *['d.aio["list"]'] * (prefix == "a/"),  # the other prefix may not be copied
         ]:
-            [warning] = warnings_of(f"{read}.append(1)", any_dict.sub(prefix))
-            assert warning.filename == "<program>"
-            assert f"`with d.sub({prefix!r}).edit('list') as value:`" in str(warning.message)
-            assert not warnings_of(f"y = {read}; y.append(1)", any_dict.sub(prefix))
+            refusal = refusal_of(f"{read}.append(1)", any_dict.sub(prefix))
+            assert f"`with d.sub({prefix!r}).edit(" in refusal and f"{prefix}new" not in any_dict
+            assert not refusal_of(f"y = {read}; y.append(1)", any_dict.sub(prefix))
+            any_dict.delete(f"{prefix}new")
 
 
 @dataclass(slots=True)
@@ -168,6 +186,10 @@ class Basket:
     def shared(self):
         return []
 
+    @shared.setter
+    def shared(self, value):
+        """May send the value elsewhere."""
+
 
 class Pickles:
     encode = staticmethod(pickle.dumps)
@@ -175,15 +197,75 @@ class Pickles:
 
 
 def test_objects(d, tmp_path):
-    """Changing an attribute of an object that was just read gives a warning, with `type=` and with a custom codec.
-    Calling the object's own methods, or using its properties, gives none."""
+    """Changing an attribute of an object that was just read is refused, with `type=` and with a custom codec. Calling
+    the object's own methods, or using its properties, is not."""
     with ReplicatedDict(tmp_path / "pickles", codec=Pickles(), options=QUICK, timeout=60) as pickles:
         for view in (d.sub("baskets/", type=Basket), pickles):
             view["a"] = Basket()
             for lost in (".name = 'x'", ".name += 'x'", ".account.tags.append('x')", ".account.tags = []"):
-                assert len(warnings_of(f"d['a']{lost}", view)) == 1, lost
-            for other in (".account.update()", ".shared.append(1)", ".name.upper()"):
-                assert not warnings_of(f"d['a']{other}", view), other
+                assert refusal_of(f"d['a']{lost}", view), lost
+            for other in (".account.update()", ".shared.append(1)", ".shared = [1]", ".name.upper()"):
+                assert not refusal_of(f"d['a']{other}", view), other
+
+
+class Model(pydantic.BaseModel):
+    name: str = ""
+
+
+class Record(msgspec.Struct):
+    name: str = ""
+
+
+@attrs.define
+class Defined:
+    name: str = ""
+
+
+@pytest.mark.parametrize("kind", [Model, Record, Defined])
+def test_the_classes_of_other_libraries(d, kind):
+    """An assignment to a field of a pydantic model, a `Struct` or an attrs class is refused, too."""
+    view = d.sub("v/", type=kind)
+    view["a"] = kind()
+    assert refusal_of("d['a'].name = 'x'", view)
+
+
+class Remote(dict):
+    """A handle whose changes go elsewhere."""
+
+    def __setitem__(self, key, value):
+        pass
+
+    def __setattr__(self, name, value):
+        pass
+
+    def update(self):
+        pass
+
+
+def test_a_change_that_goes_elsewhere_is_not_refused(tmp_path):
+    """A custom codec may return an object with code of its own for a change, or one that lives on in the program."""
+    logger = logging.getLogger("tests.lost_changes")
+    with ReplicatedDict(tmp_path, codec=Pickles(), options=QUICK, timeout=60) as d:
+        d.update(remote=Remote(), logger=logger, mixed={"list": [], "remote": Remote(), "logger": logger})
+        for value in ("d['remote']", "d['mixed']['remote']"):
+            for change in ("['k'] = 1", ".name = 1", ".update()"):
+                assert not refusal_of(value + change, d), value + change
+        d["logger"].disabled = True
+        assert logger.disabled
+        d["mixed"]["logger"].disabled = False
+        assert not logger.disabled
+
+
+def test_a_statement_that_fails_keeps_its_own_error(d):
+    """What can't be changed at all raises the error that Python has for it."""
+    d["tuple"] = (1, [])
+    for statement, error in [
+        ("d['tuple'][0] = 2", TypeError),
+        ("d['n'].append(1)", AttributeError),
+        ("d['list'].add(1)", AttributeError),
+        ("d['dict'].name = 1", AttributeError),
+    ]:
+        assert raised_by(partial(run, statement, d)) is error, statement
 
 
 def test_the_advice_stores_the_change_and_keeps_the_ttl(d):
@@ -195,47 +277,68 @@ def test_the_advice_stores_the_change_and_keeps_the_ttl(d):
         (d.sub("a/"), "tags", "['tags'].append('x')"),
         (d.sub("a/", type=Account), "tags", ".tags.append('x')"),
     ]:
-        [warning] = warnings_of(f"d[{key!r}]{change}", view)
-        advice = str(warning.message).split("`")[1]
+        advice = refusal_of(f"d[{key!r}]{change}", view).split("`")[1]
         exec(f"{advice} value{change}", {"d": d, "Account": Account})
     assert d["a/tags"] == {"tags": ["x"] * 3} and d.ttl("a/tags") is not None
 
 
 def test_the_advice_keeps_the_options_of_a_view(d):
-    """The `edit` statement that a warning recommends includes the view's `exact=` and `keep_unknown=`. Otherwise it
-    would drop the fields that the class doesn't know."""
+    """The `edit` statement that the error recommends includes the view's `exact=` and `keep_unknown=`."""
     d["a/tags"] = {"tags": [], "newer": 1}
-    [warning] = warnings_of("d['tags'].tags.append('x')", d.sub("a/", type=Account, exact=True, keep_unknown=True))
-    advice = str(warning.message).split("`")[1]
+    view = d.sub("a/", type=Account, exact=True, keep_unknown=True)
+    advice = refusal_of("d['tags'].tags.append('x')", view).split("`")[1]
     exec(f"{advice} value.tags.append('x')", {"d": d, "Account": Account})
     assert d["a/tags"] == {"tags": ["x"], "newer": 1} and "exact=True" in advice
 
 
-def test_as_an_error_it_is_raised_every_time(d):
-    """If warnings are errors, each lost change raises `LostChangeWarning`, not only the first, and the read doesn't
+def test_it_is_raised_every_time(d):
+    """Each lost change raises `LostChangeWarning`, not only the first. It is a `ReplidictError`, and the read doesn't
     turn it into a `DecodingError`."""
-    for _ in range(2):
-        with warnings.catch_warnings(action="error"), pytest.raises(LostChangeWarning):
-            d["list"].append(1)
-        with warnings.catch_warnings(action="error"), pytest.raises(LostChangeWarning):
-            d.aio["list"].append(1)
+    d["prices"] = [Decimal(1)]  # the quick decoder doesn't know this type
+    for key in ("list", "prices") * 20:  # often enough for Python to specialize the instructions
+        with pytest.raises(LostChangeWarning):
+            d[key].append(1)
+        with pytest.raises(LostChangeWarning) as caught:
+            d.aio[key].append(1)
+    assert isinstance(caught.value, ReplidictError)
 
 
-def test_an_update_that_overwrites_another_one(any_dict):
-    """If another write comes between the read and the write of `d[key] += 1`, it is overwritten, and a warning
-    recommends `increment`. Without a write in between, there is no warning."""
-    d = any_dict.sub("a/")
-    d["n"] = 0
-    # The last statement is a plain assignment, which is not checked. It leaves 2 + 3.
-    assert not warnings_of("d['n'] += 1; d['n'] += 1; d['n'] = d['n'] + d.increment('n')", d)
-    # The increment by 100 comes between the read of 5 and the write of 5 + True.
-    [warning] = warnings_of("d['n'] += bool(d.increment('n', 100))", d)
-    assert warning.filename == "<program>" and "d.sub('a/').increment('n')" in str(warning.message)
-    assert d["n"] == 6
+@pytest.mark.parametrize("one", [1, Decimal(1)])
+def test_an_update_does_not_overwrite_another_one(any_dict, one):
+    """If another write comes between the read and the write of `d[key] += 1`, that raises `TransactionConflict`, which
+    recommends `increment`. Without a write in between, it works."""
+    for prefix in ("a/", "b/"):
+        d = any_dict.sub(prefix)
+        d["n"] = one - 1
+        # The last statement is a plain assignment, which is not checked. It leaves 2 + 3.
+        run("d['n'] += 1; d['n'] += 1; d['n'] = d['n'] + d.increment('n')", d)
+        # The increment by 100 comes between the read of 5 and the write of 5 + 1.
+        with pytest.raises(TransactionConflict, match=rf"`d\.sub\('{prefix}'\)\.increment\('n'\)`") as caught:
+            d["n"] += int(d.increment("n", 100) > 0)
+        assert d["n"] == 105 and caught.value.keys == ("n",)
 
 
-def test_a_consistent_view_warns_as_its_dict_does(any_dict):
-    """A linearizable read returns a copy too, and doesn't make `+=` atomic. That holds whether the key is copied.
+def test_an_update_keeps_the_ttl_and_the_lease(any_dict):
+    """`+=` changes a value, and leaves the key's expiry as it is. That holds for every kind of mapping. A plain
+    assignment still makes the key permanent."""
+    view = any_dict.sub("b/")
+    with any_dict.lease(ttl=60) as lease:
+        view.set("timed", 0, ttl=3600)
+        view.set("leased", 0, lease=lease)
+        view.set("plain", 0, ttl=3600)
+        for mapping in (view, any_dict.sub("b/", type=int), view.with_consistency(linearizable=True)):
+            mapping["timed"] += 1
+            mapping["leased"] += 1
+        with view.transaction() as t:
+            t["timed"] += 1
+            t["leased"] += 1
+            t["plain"] = t["plain"] + 1
+        assert view == {"timed": 4, "leased": 4, "plain": 1}
+    assert view.ttl("timed") is not None and view.ttl("plain") is None and "leased" not in view
+
+
+def test_a_consistent_view_checks_as_its_dict_does(any_dict):
+    """A linearizable read returns a copy too, and `+=` notices another write. That holds whether the key is copied.
 
     `lost_changes` knows the view by the name of its module, so this test also fails if that is renamed.
     """
@@ -243,24 +346,32 @@ def test_a_consistent_view_warns_as_its_dict_does(any_dict):
         part = any_dict.sub(prefix)
         part.update(n=0, list=[])
         view = part.with_consistency(linearizable=True)
-        assert not warnings_of("d['n'] += 1; d['n'] += 1; kept = d['list']; kept.append(1)", view)
-        for lost in ("d['list'].append(1)", "d.get('list').append(1)", "d['n'] += d.pop('n')"):
-            [warning] = warnings_of(lost, view)
-            assert warning.filename == "<program>" and warning.category is LostChangeWarning
+        assert not refusal_of("d['n'] += 1; d['n'] += 1; kept = d['list']; kept.append(1)", view)
+        assert refusal_of("d['list'].append(1)", view) and refusal_of("d.get('list').append(1)", view)
+        with pytest.raises(TransactionConflict):
+            view["n"] += view.pop("n")
 
 
-def test_an_update_that_has_failed_is_forgotten(tmp_path):
-    """If `d[key] += x` fails between its read and its write, the revision that it has read is forgotten. A later run of
-    the same statement must not get a false warning from it."""
-    with ReplicatedDict(tmp_path / "d", options=QUICK) as d, warnings.catch_warnings(action="error"):
+def test_an_update_that_has_failed_is_forgotten(d):
+    """If `d[key] += x` fails between its read and its write, the revision that it has read affects neither a later run
+    of that statement, nor a plain assignment in the same frame and line."""
+    d["n"] = 0
+    for amount in ("one", 1):
+        with suppress(TypeError):
+            d["n"] += amount
+        d.increment("n")
+    assert d["n"] == 3
+
+    def fail_and_reset(is_failing):
+        d.expire("n", 3600)
+        d["n"] += "one" if is_failing else 0
+        d.increment("n")
         d["n"] = 0
-        for amount in ("one", 1):
-            with suppress(TypeError):
-                d["n"] += amount
-            d.increment("n")
-            # Only the first 100,000 reads are checked, so the second run's read records no revision.
-            assert all(d["n"] for _ in range(100_000))
-        assert d["n"] == 3
+
+    with suppress(TypeError):
+        fail_and_reset(True)
+    fail_and_reset(False)
+    assert d["n"] == 0 and d.ttl("n") is None
 
 
 def test_an_update_does_not_call_the_replace_of_a_subclass(tmp_path):
@@ -277,7 +388,7 @@ def test_an_update_does_not_call_the_replace_of_a_subclass(tmp_path):
 
 
 def test_a_read_through_super_is_checked(tmp_path):
-    """Changing the result of `super().get(...)` in a subclass gives a warning, too. Since Python 3.12, such a call has
+    """Changing the result of `super().get(...)` in a subclass is refused, too. Since Python 3.12, such a call has
     its own bytecode instruction."""
 
     class Carts(ReplicatedDict):
@@ -286,7 +397,7 @@ def test_a_read_through_super_is_checked(tmp_path):
 
     with Carts(tmp_path / "d", options=QUICK) as d:
         d["cart"] = []
-        with pytest.warns(LostChangeWarning):
+        with pytest.raises(LostChangeWarning):
             d.add_tea()
 
 
@@ -302,22 +413,35 @@ def test_a_read_needs_no_module_name(d):
     assert eval("d['n']", {"d": d, "__name__": None}) == 1
 
 
-def test_a_loop_gets_one_message(d):
-    """A loop that loses a change for each of three keys gets only one warning."""
-    assert len(warnings_of("for key in ('list', 'set', 'dict'): d[key].clear()", d)) == 1
-
-
-@pytest.mark.further_cases_exhaustive
 @pytest.mark.slow
-@pytest.mark.parametrize("key", ["list", "n"])
-def test_only_the_first_reads_are_checked(d, key):
-    """Only the first 100,000 reads of a dict are checked for lost changes. A dict and its views share that count."""
-    d["a/list"] = []
-    for _ in range(100_000 - 1):
-        d[key]
-    assert warnings_of("d['list'].append(1)", d.sub("a/"))
-    assert not warnings_of("d['list'].append(1)", d.sub("a/"))
-    assert not warnings_of("d['list'].append(1)", d)
+def test_the_checks_never_end(d):
+    """A dict that has served many reads still refuses a lost change, a lost update and half of a transaction."""
+    for _ in range(100_001):
+        d["list"]
+    assert refusal_of("d['list'].append(1)", d)
+    assert refusal_of("with d.transaction() as t: y = t['list']; y.append(1); t['n'] += 1", d)
+    with pytest.raises(TransactionConflict):
+        d["n"] += d.increment("n")
+
+
+def test_the_memory_for_statements_is_limited(d, monkeypatch):
+    """A program may compile any number of statements. They are still checked after the older ones were forgotten."""
+    monkeypatch.setattr(lost_changes, "STATEMENTS_MAX", 10)
+    for _ in range(20):
+        assert refusal_of("d['list']; d['list'].append(1)", d)
+    assert len(lost_changes.harmless_reads) <= len(lost_changes._statements) <= 10
+
+
+def test_an_unknown_interpreter_raises_nothing(d, monkeypatch):
+    """Where the bytecode may mean something else, no statement, edit or transaction is refused."""
+    monkeypatch.setattr(lost_changes, "IS_KNOWN_INTERPRETER", False)
+    for statement in [
+        *LOST,
+        "d['n'] += d.increment('n')",
+        "with d.edit('list') as y: y = [3]",
+        "with d.transaction() as t: y = t['list']; y.append(1); t['list'].append(1); t['n'] += 1",
+    ]:
+        assert not refusal_of(statement, d), statement
 
 
 def end_of(place):
@@ -336,10 +460,10 @@ def changed_in(tree):
 
 
 def suspects_in(code):
-    """Yield where the reads and calls end whose results may get a warning."""
+    """Yield where the reads and calls end whose results may be refused."""
     for each in dis.get_instructions(code):
         is_read = each.opname in ("BINARY_SUBSCR", "CALL", "CALL_KW") or each.argrepr == "[]"
-        if is_read and any(map(lost_changes._may_change, lost_changes._uses_of_result(code, each.offset))):
+        if is_read and lost_changes._position_of_change(lost_changes._uses_of_result(code, each.offset)) is not None:
             yield end_of(each.positions)
     for constant in code.co_consts:
         if inspect.iscode(constant):

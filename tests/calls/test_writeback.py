@@ -6,13 +6,17 @@ import asyncio
 import os
 import pickle
 import warnings
+from collections import defaultdict
 from copy import deepcopy
 from dataclasses import dataclass, field
+from functools import cached_property
+from types import SimpleNamespace
 from uuid import UUID, uuid4
 
 import pytest
 
 from replidict import EncodingError, LostChangeWarning, ReplicatedDict, ReplidictError
+from replidict.calls.writeback import COPIES_PER_KEY
 from tests.support.clusters import QUICK, alone
 from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
@@ -57,13 +61,13 @@ WAYS = [
 
 
 def test_half_of_a_payment_is_never_committed_in_silence(any_dict):
-    """If a transaction changes a value in place without storing it, `LostChangeWarning` comes before the commit, so as
-    an error it prevents the commit. `writeback=True` stores the change, and `False` drops it silently."""
+    """If a transaction changes a value in place without storing it, `LostChangeWarning` is raised before the commit.
+    `writeback=True` stores the change, and `False` drops it silently."""
     for way in WAYS:
         if way is pay_with_await and copy_of(any_dict).prefixes is not None:
             continue  # such a block can't read through the node
         any_dict.update(ann={"balance": 50}, takings=0)
-        with warnings.catch_warnings(action="error"), pytest.raises(LostChangeWarning, match=r"'ann'.*writeback=True"):
+        with warnings.catch_warnings(action="ignore"), pytest.raises(LostChangeWarning, match=r"'ann'.*writeback=True"):
             way(any_dict)
         assert any_dict.snapshot() == {"ann": {"balance": 50}, "takings": 0}
         way(any_dict, writeback=True)
@@ -72,8 +76,8 @@ def test_half_of_a_payment_is_never_committed_in_silence(any_dict):
         assert any_dict.snapshot() == {"ann": {"balance": 40}, "takings": 20}
 
 
-def test_a_copy_that_is_used_gets_no_warning(d):
-    """Changing a value in a transaction gives no warning if its key is then assigned or deleted, or if the value is
+def test_a_copy_that_is_used_is_not_refused(d):
+    """Changing a value in a transaction is fine if its key is then assigned or deleted, or if the value is
     stored elsewhere, kept or returned. Warnings are errors in the tests."""
     kept = []
     uses = [
@@ -105,7 +109,8 @@ def test_a_copy_that_is_used_gets_no_warning(d):
 
 
 def test_a_loop_over_the_values_is_checked(d):
-    """Changing the values that `t.scan` returns gives a `LostChangeWarning`, which points at the program's file."""
+    """Changing the values that `t.scan` returns is noticed. A transaction that writes nothing only gets a warning,
+    which points at the program's file."""
 
     def reset(t):
         for _, account in t.scan("a"):
@@ -117,15 +122,89 @@ def test_a_loop_over_the_values_is_checked(d):
 
 
 def test_an_assignment_before_the_read_stores_no_change(d):
-    """Changing the list that `t.setdefault` has stored gives a warning, because the change comes after the assignment.
-    The warning mentions `writeback=False` as the way to silence it."""
+    """Changing the list that `t.setdefault` has stored is refused, because the change comes after the assignment.
+    The error mentions `writeback=False` as the way to allow it."""
 
     def add(t):
         names = t.setdefault("names", [])
         names.append("ann")
 
-    with pytest.warns(LostChangeWarning, match=r"'names'.*writeback=False"):
+    with pytest.raises(LostChangeWarning, match=r"'names'.*writeback=False"):
         d.transact(add)
+    assert "names" not in d
+
+
+def test_a_part_of_a_copy_may_be_a_template(d):
+    """A body may change a part of a value, and store that part under another key."""
+    d["defaults"] = {"user": {"plan": "free"}, "team": {}}
+    with d.transaction() as t:
+        user = t["defaults"]["user"]
+        user["name"] = "bob"
+        t["teams/1"] = {"members": [user]}
+    assert d["teams/1"] == {"members": [{"plan": "free", "name": "bob"}]} and "name" not in d["defaults"]["user"]
+
+
+def test_storing_a_part_excuses_no_other_change(d):
+    """An item that a body moves to another key would stay in its list as well."""
+    d["inbox"] = [{"id": 1}, {"id": 2}]
+    with pytest.raises(LostChangeWarning, match="'inbox'"), d.transaction() as t:
+        inbox = t["inbox"]
+        t["current"] = inbox.pop(0)
+
+
+@dataclass
+class Stock:
+    counts: dict[str, int]
+
+    def __post_init__(self):
+        self.counts = defaultdict(int, self.counts)
+
+    @cached_property
+    def total(self):
+        return sum(self.counts.values())
+
+
+class Shelf:
+    """Has no `__eq__`, so only its encoding tells whether it has changed."""
+
+    def __init__(self):
+        self.stock = Stock({"tea": 1})
+
+
+def test_a_lookup_is_no_change(d, tmp_path):
+    """What a `defaultdict` or a `cached_property` adds when it is read needn't be stored. Changing such an entry is
+    still refused."""
+    codec = SimpleNamespace(encode=pickle.dumps, decode=pickle.loads)
+
+    def order(t, find, amount):
+        stock = find(t)
+        t["wanted"] = stock.total - stock.counts["jam"]
+        stock.counts["jam"] += amount
+
+    with ReplicatedDict(tmp_path / "pickles", codec=codec, options=QUICK, timeout=60) as pickles:
+        pickles["shelf"] = Shelf()
+        d["stock/main"] = {"counts": {"tea": 1}}
+        for each, find in [(pickles, lambda t: t["shelf"].stock), (d, lambda t: t.sub("stock/", type=Stock)["main"])]:
+            each.transact(order, find, 0)
+            assert each["wanted"] == 1
+            with pytest.raises(LostChangeWarning):
+                each.transact(order, find, 1)
+
+
+def test_a_key_may_be_read_any_number_of_times(d):
+    """A body that reads a key in a long loop keeps only some of the copies, but notices a change to any of them."""
+
+    def body(t, changed_round):
+        for number in range(3 * COPIES_PER_KEY):
+            account = t["ann"]
+            account["balance"] += number == changed_round
+        t["takings"] += 1
+        return len(t._state.values._copies["ann"])
+
+    assert d.transact(body, None) == COPIES_PER_KEY
+    for changed_round in (0, 2 * COPIES_PER_KEY):
+        with pytest.raises(LostChangeWarning):
+            d.transact(body, changed_round)
 
 
 def test_every_read_gives_the_same_object(d):
