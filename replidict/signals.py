@@ -27,30 +27,38 @@ def from_signal(error: BaseException | None) -> BaseException | None:
         while trace is not None:
             frames.append(trace.tb_frame)
             trace = trace.tb_next
-        if any(_is_handler(frame, caller) for caller, frame in pairwise(frames)):
+        if any(is_handler(frame, caller) for caller, frame in pairwise(frames)):
             return error
         error = error.__cause__
     return None
 
 
-def _is_handler(frame: FrameType, caller: FrameType) -> bool:
+def is_handler(frame: FrameType, caller: FrameType) -> bool:
     """Whether `frame` belongs to a signal handler that has interrupted `caller`.
 
     The handler may no longer be installed, so it is recognized by its arguments: a number, followed by `caller`.
     """
+    arguments = arguments_of(frame)
+    if arguments is None:
+        installed_handlers = map(signal.getsignal, signal.valid_signals())
+        return any(getattr(handler, "__code__", None) is frame.f_code for handler in installed_handlers)
+    return any(second is caller and isinstance(first, int) for first, second in pairwise(arguments))
+
+
+def arguments_of(frame: FrameType) -> list[Any] | None:
+    """Return the positional arguments of a frame, or None if it has deleted those that it doesn't use."""
     code = frame.f_code
-    variables = frame.f_locals
     has_varargs = bool(code.co_flags & _CO_VARARGS)
     argument_count = code.co_argcount + 1 if has_varargs else code.co_argcount
+    variables = frame.f_locals if argument_count else {}
     names = code.co_varnames[:argument_count]
-    if any(name not in variables for name in names):  # it has deleted its unused arguments
-        installed_handlers = map(signal.getsignal, signal.valid_signals())
-        return any(getattr(handler, "__code__", None) is code for handler in installed_handlers)
+    if any(name not in variables for name in names):
+        return None
     arguments = [variables[name] for name in names]
     if has_varargs and type(arguments[-1]) is tuple:
         varargs = arguments.pop()
         arguments.extend(varargs)
-    return any(isinstance(first, int) and second is caller for first, second in pairwise(arguments))
+    return arguments
 
 
 _CO_VARARGS: Final = 4  # as in `inspect`, which is slow to import

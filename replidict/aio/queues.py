@@ -20,7 +20,7 @@ from replidict.api.locks import Held
 from replidict.api.queues import BaseJob, BaseQueue
 from replidict.api.scheduling.due_times import DueTimes, Zone
 from replidict.api.streams import BaseStream, Entry, EntryReader, RemoteEntryReader, after_of, entry_reader
-from replidict.api.transaction import Transaction, warn_if_in_body
+from replidict.api.transaction import Transaction
 from replidict.api.workers import GRACE, BeforeDone
 from replidict.calls.answers import asking
 from replidict.fsm import commands as cmd
@@ -62,7 +62,6 @@ class Stream(BaseStream[V]):
         if t is not None:
             self._append_with(t, value, timeout)
             return None
-        warn_if_in_body(self._core.copy, "append")
         return self._append_now(value, timeout)
 
     async def _append_now(self, value: V, timeout: Seconds | None) -> int:
@@ -307,7 +306,6 @@ class Queue(BaseQueue[V]):
         if t is not None:
             self._put_with(t, value, priority, delay, unique, timeout)
             return None
-        warn_if_in_body(self._core.copy, "put")
         return self._put_now(value, priority, delay, unique, timeout)
 
     async def _put_now(

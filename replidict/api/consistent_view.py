@@ -80,8 +80,8 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
         """Use `ReplicatedDict.with_consistency` instead.
 
         `d` is the `ReplicatedDict`, which has the methods of a `dict`. `reader` is like `d`, but waits only for
-        `timeout` if it has to ask the node. It is `d` itself if that has a full copy, or if its subclass must see every
-        read.
+        `timeout` if it has to ask the node. With `max_staleness`, no transaction depends on its reads. It is `d` itself
+        if none of that matters, or if its subclass must see every read.
         """
         self._dict = d
         self._reader = reader
@@ -102,17 +102,18 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
         """Return the query for `_fetch` if this process must catch up, and `copy=` leaves the key out. Otherwise return
         None."""
         core = self._core
-        must_use_dict = self._reader is self._dict  # it has a full copy, or overrides a read
+        must_use_dict = self._reader is self._dict  # it has a full copy, or it overrides a read
         if must_use_dict or not core.copy.is_readable:
             return None
         if core.is_fresh(self._linearizable, self._max_staleness):
             return None
         return core.keyspace.query_for(key)
 
-    def _fetch(self, query: Find) -> Row | None:
+    def _fetch(self, key: object, query: Find) -> Row | None:
         """Have the node catch up and read a key, in one round trip. A plain read can't do that, because it may find
         the key in the copy after all, for instance while it is registered."""
-        return self._core.run(self._core.fetching, query, self._linearizable, self._max_staleness, self._timeout)
+        core = self._core
+        return core.run(core.fetching, key, query, self._linearizable, self._max_staleness, self._timeout)
 
     def _value_of(self, key: K, row: Row) -> V:
         """Decode a fetched value, and check for a mistake such as `view[key].append(item)`."""
@@ -125,7 +126,7 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
     def __getitem__(self, key: K) -> V:
         if (query := self._query_for(key)) is None:
             return self._caught_up()[key]
-        if (row := self._fetch(query)) is None:
+        if (row := self._fetch(key, query)) is None:
             raise KeyError(key)
         return self._value_of(key, row)
 
@@ -146,14 +147,14 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
         """
         if (query := self._query_for(key)) is None:
             return self._caught_up().get(key, default)
-        row = self._fetch(query)
+        row = self._fetch(key, query)
         return default if row is None else self._value_of(key, row)
 
     @override
     def __contains__(self, key: object) -> bool:
         if (query := self._query_for(key)) is None:
             return key in self._caught_up()
-        return self._fetch(query) is not None
+        return self._fetch(key, query) is not None
 
     @override
     def __len__(self) -> int:

@@ -82,6 +82,10 @@ class RemoteReadSet(ReadSet):
         self._count: int | None = None  # of all keys
 
     @override
+    def is_local(self, key_or_prefix: Hashable) -> bool:
+        return key_or_prefix != "" and self._copy.copies(key_or_prefix) and not self._needs_node
+
+    @override
     def stale(self) -> bool:
         """Once the transaction has read uncopied keys, this only reflects what the node has reported so far."""
         if self._needs_node and self._outdated is None:

@@ -518,7 +518,7 @@ async def test_transactions(a: Async) -> None:
 
     async def overtaken(t: Any) -> None:
         t["b"] = t["a"]
-        await a.set("a", 10)
+        await write_concurrently(a.set, "a", 10)
 
     with pytest.raises(TransactionConflict, match="'a' changed"):
         if copy_of(a).copies("a"):

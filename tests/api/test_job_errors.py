@@ -12,6 +12,7 @@ import pytest
 from replidict import DecodingError, TransactionConflict
 from tests.support.aio import in_a_loop
 from tests.support.clusters import wait_until
+from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 
 
@@ -156,7 +157,7 @@ def test_a_job_shows_why_its_transaction_failed(d):
     with pytest.raises(TransactionConflict), d.transaction() as t, jobs.get() as job:
         t.get("k")
         job.done(t)
-        d.increment("k")
+        write_concurrently(d.increment, "k")
     with jobs.get() as job, suppress(OSError), d.transaction() as t:
         job.done(t)
         raise OSError("full")

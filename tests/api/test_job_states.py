@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import queue
-import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -121,7 +120,7 @@ def test_a_job_that_is_cancelled_before_its_commit_is_not_reported_as_done(d):
     with pytest.raises(LeaseLost), d.transaction() as t:
         t["result"] = 1
         job.done(t)
-        jobs.cancel(job.number)
+        write_concurrently(jobs.cancel, job.number)
     assert job.lost.wait(60) and not d
     with pytest.raises(LeaseLost, match="cancelled"):
         job.done()
@@ -169,18 +168,18 @@ def test_a_job_that_no_worker_can_decode_fails(d):
     assert d.queue("q/").scan()[0].error == f"DecodingError: {caught.value}" and "Nothing" not in str(caught.value)
 
 
-def test_forgetting_the_transaction_is_warned_of(d):
-    """Calling `put` or `append` inside a transaction's block without passing `t` gives a warning at the caller's line
-    that shows the right call. Calls in other threads, or after the block, get no warning."""
+def test_forgetting_the_transaction_is_refused(d):
+    """Calling `put` or `append` inside a transaction's block without passing `t` raises an error that shows the right
+    call. Calls in other threads, or after the block, work."""
     jobs = d.queue("q/")
     audit = d.stream("s/")
-    with warnings.catch_warnings(record=True, action="always", category=UserWarning) as seen:
-        with d.transaction() as t, ThreadPoolExecutor(1) as pool:
-            assert (jobs.put(1), audit.append(1), pool.submit(jobs.put, 2).result()) == (1, 1, 2)
-        jobs.put(3)
-    assert [(each.filename, str(each.message).partition("write ")[2]) for each in seen] == [
-        (__file__, f"{method}(value, t), without await") for method in ("put", "append")
-    ]
+    with d.transaction() as t, ThreadPoolExecutor(1) as pool:
+        for add in (jobs.put, audit.append):
+            with pytest.raises(RuntimeError, match=rf"`{add.__name__}\(value, t\)`, without await"):
+                add(1)
+        pool.submit(jobs.put, 2).result()
+    jobs.put(3)
+    assert [job.value for job in jobs.scan()] == [2, 3] and not audit.read()
     # Passing a transaction that has ended is an error.
     with pytest.raises(ReplidictError, match="has ended"):
         jobs.put(4, t)
@@ -257,7 +256,7 @@ async def test_coroutines_have_the_same(d):
     waiting = asyncio.create_task(jobs.get())
     async with d.aio.transaction() as t:
         assert (jobs.put("x", t), audit.append("x", t)) == (None, None)
-        with pytest.warns(UserWarning, match="without await"):
+        with pytest.raises(RuntimeError, match="without await"):
             await audit.append("at once")
 
     # The job fails, is retried, is given back, fails again, and is cancelled.

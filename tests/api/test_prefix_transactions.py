@@ -14,6 +14,7 @@ from replidict.calls.read_set import ReadSet
 from replidict.fsm.key_range import KeyRange
 from replidict.fsm.transactions import summaries, summary
 from tests.support.clusters import emptied
+from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 
 READS = {
@@ -58,11 +59,11 @@ def test_other_keys_cause_no_conflict(d, read):
     fill(d)
     with d.lock("l") as held, d.transaction(fence=held) as t:
         assert t["b/1"] == 0
-        d["a"] = 1
+        write_concurrently(d.set, "a", 1)
         read(t)
-        d["a0"] = 1
+        write_concurrently(d.set, "a0", 1)
         assert t["a0"] == 1 and "absent" not in t and t.scan("c/") == []
-        d[5] = 1
+        write_concurrently(d.set, 5, 1)
         t["a/3"] = t.sub("n/", type=int).increment("count")
     assert d["a/3"] == 1
 
@@ -77,7 +78,7 @@ def test_any_change_under_the_prefix_conflicts(d, change):
             with mock.patch.object(ReadSet, "stale", stale), pytest.raises(TransactionConflict), d.transaction() as t:
                 read(t)
                 t["result"] = 1
-                change(d)
+                write_concurrently(change, d)
             assert "result" not in d
 
 
@@ -89,7 +90,7 @@ def test_a_body_never_sees_two_states(d, read):
     seen = []
     with pytest.raises(TransactionConflict), d.transaction() as t:
         t.scan("a/")
-        d.update({"a/3": 1, "b/1": 1})
+        write_concurrently(d.update, {"a/3": 1, "b/1": 1})
         seen.append(read(t))
     assert not seen
 
@@ -100,7 +101,7 @@ def test_old_keys_are_read_without_checking_the_prefix_again(d):
     fill(d)
     with d.transaction() as t:
         t.scan("a/")
-        d["c"] = 1
+        write_concurrently(d.set, "c", 1)
         with mock.patch.object(ReadSet, "_changed_keys", side_effect=AssertionError):
             assert t["b/1"] == 0
 
@@ -156,7 +157,7 @@ def test_a_page_depends_on_the_range_that_it_covers(d, stale, rng):
         with mock.patch.object(ReadSet, "stale", stale), suppress(TransactionConflict), d.transaction() as t:
             before = t.scan(prefix, **page)
             t[0] = "committed"
-            d.delete(key) if rng.random() < 0.5 else d.set(key, 1)
+            write_concurrently(lambda key=key: d.delete(key) if rng.random() < 0.5 else d.set(key, 1))
         # The key 0 exists only if the transaction has committed.
         assert (0 in d) == (d.scan(prefix, **page) == before), (prefix, page, key, before)
 
@@ -177,7 +178,7 @@ def test_a_page_has_the_own_writes_and_commits_only_if_it_is_still_right(d, rng)
             seen = t.scan("a/", **page)
             t[0] = "committed"
             key = rng.choice(keys)
-            d.delete(key) if rng.random() < 0.5 else d.set(key, 1)
+            write_concurrently(lambda key=key: d.delete(key) if rng.random() < 0.5 else d.set(key, 1))
         # The key 0 exists only if the transaction has committed.
         assert 0 not in d or d.scan("a/", **page) == seen
 
@@ -200,7 +201,7 @@ def test_a_page_that_is_read_twice_is_the_same(d):
     fill(d)
     with pytest.raises(TransactionConflict), d.transaction() as t:
         t.scan("a/", limit=1)
-        d["a/1"] = 1
+        write_concurrently(d.set, "a/1", 1)
         t.scan("a/", limit=1)
 
 

@@ -34,6 +34,7 @@ from replidict.local_copy.watch_history import Waiters
 from replidict.testing import Cluster
 from tests.support.aio import in_a_loop
 from tests.support.clusters import Dict, cluster, wait_until
+from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 
 
@@ -106,7 +107,7 @@ def test_a_job_goes_with_its_transaction_whichever_block_is_outside(d: Dict, job
     jobs.put("y")
     with jobs.get() as job, pytest.raises(TransactionConflict), d.transaction() as t:
         t["result"] += job.value
-        d["result"] = "changed meanwhile"
+        write_concurrently(d.set, "result", "changed meanwhile")
         job.done(t)
     assert jobs.get(timeout=60).attempts == 2 and d["result"] == "changed meanwhile"
 
@@ -122,7 +123,9 @@ def test_a_job_is_given_back_when_the_transaction_around_it_fails(
             t["count"] = t.get("count", 0) + 1
             job.done(t)
         # Either cause a conflict by writing "count", or raise `ZeroDivisionError`.
-        d["count" if error is TransactionConflict else "other"] = 1 // (error is TransactionConflict)
+        write_concurrently(
+            d.set, "count" if error is TransactionConflict else "other", 1 // (error is TransactionConflict)
+        )
     assert jobs.get(block=False).attempts == 2 and job.number == 1
 
 

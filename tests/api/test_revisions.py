@@ -12,6 +12,7 @@ from replidict import LeaseLost, LockLost, ReplicatedDict, ReplidictError, Trans
 from replidict.local_copy import key_ranges
 from replidict.testing import simulate
 from tests.support.clusters import QUICK, emptied
+from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 
 
@@ -124,7 +125,7 @@ def test_versioned_in_a_transaction(d):
     for key in ("new", "absent"):
         with pytest.raises(TransactionConflict), d.transaction() as t:
             t.versioned(key)
-            d.submit(key, 2).result()
+            write_concurrently(d.set, key, 2)
             t["other"] = 1
 
 
@@ -135,7 +136,7 @@ def test_a_transaction_does_not_mix_a_value_with_a_later_ttl(d):
     d.set("k", "a", ttl=900)
     with pytest.raises(TransactionConflict), d.transaction() as t:
         list(t)
-        d.submit("k", "b").result()
+        write_concurrently(d.set, "k", "b")
         t.versioned("k")
 
 

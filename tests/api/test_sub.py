@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from replidict import EncodingError, ReplicatedDict, ReplidictError, SubDict, TransactionConflict
 from tests.api.transaction_model import CALLS, Model, outcome
 from tests.support.clusters import Dict
+from tests.support.concurrency import write_concurrently
 
 
 @pytest.fixture(scope="module")
@@ -99,7 +100,7 @@ def test_a_transaction_of_it_has_short_keys(d: Dict) -> None:
     assert users.snapshot() == {"b": 3, "c": 4}
     with pytest.raises(TransactionConflict) as refused, users.transaction() as t:
         t["c"] += 1
-        d["u/c"] = 9
+        write_concurrently(d.set, "u/c", 9)
     assert refused.value.keys == ("u/c",)
     users.transact(lambda t: t.set("b", t["b"] + 1))
     assert d["u/b"] == 4

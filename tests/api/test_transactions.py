@@ -41,7 +41,7 @@ from replidict.fsm.state_machine import StateMachine
 from replidict.testing import Cluster
 from tests.api.transaction_model import CALLS, Model, outcome
 from tests.support.clusters import QUICK, Dict, cluster, wait_until
-from tests.support.concurrency import in_threads, write_concurrently
+from tests.support.concurrency import in_threads, write_concurrently, write_for_body
 from tests.support.internals import copy_of
 
 T = Transaction[Any, Any]
@@ -137,7 +137,7 @@ def test_what_was_read_must_be_current(d: Dict, seen: str, monkeypatch: pytest.M
             with pytest.raises(TransactionConflict) as caught, d.transaction(fence=fence) as t:
                 read(t)
                 t["written"] = 1
-                change(d)
+                write_concurrently(change, d)
             assert caught.value.keys == keys and isinstance(caught.value, NotCommitted)
             assert all(f"{key!r} changed" in str(caught.value) for key in keys)
             assert "written" not in d
@@ -148,7 +148,7 @@ def test_clear_conflicts_with_a_key_that_it_did_not_see(d: Dict) -> None:
     d.clear()
     with pytest.raises(TransactionConflict), d.transaction() as t:
         t.clear()
-        d["new"] = 1
+        write_concurrently(d.set, "new", 1)
     assert d["new"] == 1
 
 
@@ -164,8 +164,8 @@ def test_no_body_sees_two_moments(d: Dict) -> None:
         d["c"] = 3
         with pytest.raises(TransactionConflict), d.transaction() as t:
             first(t)
-            d.update(a=1, b=2)
-            del d["c"]
+            write_concurrently(d.update, {"a": 1, "b": 2})
+            write_concurrently(d.delete, "c")
             with suppress(Exception):
                 second(t)
             pytest.fail("the body went on")
@@ -202,7 +202,7 @@ def test_a_body_that_takes_every_error_conflicts(d: Dict) -> None:
     """If a body catches even `BaseException` and goes on, the transaction still conflicts at the end."""
     with pytest.raises(TransactionConflict), d.transaction() as t:
         assert t["a"] == 1
-        d.update(a=2, b=3)
+        write_concurrently(d.update, {"a": 2, "b": 3})
         try:
             _ = t["b"]
         except BaseException:  # noqa: BLE001 -- what a careless body does
@@ -214,7 +214,7 @@ def test_iteration_fixes_the_snapshot(d: Dict) -> None:
     """A body that has iterated over the dict continues to see it as it was then."""
     with d.transaction() as t:
         assert list(t) == ["a", "b"]
-        del d["b"]
+        write_concurrently(d.delete, "b")
         assert t["b"] == 2 and len(t) == 2 and t.scan("b") == [("b", 2)]
 
 
@@ -250,7 +250,7 @@ def test_a_body_that_fails_on_what_is_not_current_runs_again(d: Dict) -> None:
     assert runs == [1, 0] and d["b"] == "done"
     with pytest.raises(TransactionConflict) as caught, d.transaction() as t:
         assert t["a"] == 0
-        d["a"] = 1
+        write_concurrently(d.set, "a", 1)
         raise ZeroDivisionError
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
 
@@ -378,7 +378,7 @@ def test_writes_alone_never_conflict(d: Dict) -> None:
     """A transaction that reads nothing can't conflict."""
     with d.transaction() as t:
         t.update(a=5, c=6)
-        d["a"] = 9
+        write_concurrently(d.set, "a", 9)
     assert d.snapshot() == {"a": 5, "b": 2, "c": 6}
 
 
@@ -648,41 +648,6 @@ def test_a_turn_that_does_not_end_holds_up_nobody(d: Dict) -> None:
 # -- writes that bypass the transaction -------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    "write", [lambda d: d.set("k", 1), lambda d: d.sub("p/").clear(), lambda d: d.transact(lambda t: t.set("k", 1))]
-)
-def test_a_body_that_uses_the_dict_instead_of_its_transaction_is_warned(d, write):
-    """If a transaction's body writes to the dict and never uses the transaction, a warning points at the program's
-    line. That applies to threads and coroutines."""
-
-    async def in_a_task():
-        async with d.aio.transaction():
-            await d.aio.set("k", 2)
-
-    def program():
-        with d.transaction():
-            write(d)
-        d.transact(lambda t: write(d))
-        asyncio.run(in_a_task())
-
-    with pytest.warns(UserWarning, match="never used the transaction") as warned:
-        program()
-    assert [each.filename for each in warned] == [__file__] * 3 and d["k"] == 2
-
-
-@pytest.mark.filterwarnings("error")
-def test_writes_beside_a_transaction_are_not_warned_of(d, tmp_path):
-    """A body that uses its transaction may also write to the dict directly without a warning. Taking a lock or writing
-    to another dict gives no warning either."""
-    with d.transaction() as t:
-        t["a"] = d.increment("attempts")
-    with d.transaction() as t:
-        d["b"] = t["a"]
-    with ReplicatedDict(tmp_path / "other", timeout=60) as other, d.transaction(), d.lock("l"):
-        other["c"] = 1
-    assert d == {"attempts": 1, "a": 1, "b": 1}
-
-
 MISTAKES: dict[str, tuple[Callable[[T], object], Callable[[Dict], object]]] = {
     "key": (lambda t: t["a"], lambda d: d.increment("a")),
     "nested": (lambda t: t["a"], lambda d: d.transact(lambda t: t.increment("a"))),
@@ -694,8 +659,8 @@ MISTAKES: dict[str, tuple[Callable[[T], object], Callable[[Dict], object]]] = {
 
 @pytest.mark.parametrize("face", ["threads", "coroutines"])
 def test_a_body_that_conflicts_with_itself_is_warned_once_and_runs_again(d, face):
-    """If a body reads a key through its transaction and then changes it directly on the dict, it conflicts with itself.
-    `transact` warns once and still retries, because programs do this on purpose to test their retries."""
+    """If a body reads a key through its transaction and then has another thread change it, it conflicts with itself.
+    `transact` warns once and still retries, because a later run may not repeat that write."""
     for read, mistake in MISTAKES.values():
         d["a"] = 0
         runs = []
@@ -704,7 +669,7 @@ def test_a_body_that_conflicts_with_itself_is_warned_once_and_runs_again(d, face
             runs.append(read(t))
             # `mistake` increments "a" directly. Do so often enough that the transaction also takes its lock.
             if len(runs) <= LOSSES + 1:
-                mistake(d)
+                write_for_body(mistake, d)
             t["b"] = "committed"
 
         with pytest.warns(UserWarning, match="conflicts with itself, because its body read 'a'") as warned:
@@ -713,20 +678,20 @@ def test_a_body_that_conflicts_with_itself_is_warned_once_and_runs_again(d, face
 
 
 def test_a_conflict_reports_writes_made_directly_to_the_dict(replidict_dict):
-    """If a transaction fails because its body wrote directly to the dict instead of to `t`, the `TransactionConflict`
+    """If a transaction fails because a thread of its body wrote to the dict itself, the `TransactionConflict`
     says how often those writes were made."""
     d = replidict_dict
     d["p/a"] = 0
     with pytest.raises(TransactionConflict, match="Those writes were made once"):
-        d.transact(lambda t: d.set("p/a", t["p/a"] + 1), attempts=1)
+        d.transact(lambda t: write_for_body(d.set, "p/a", t["p/a"] + 1), attempts=1)
     with pytest.warns(UserWarning, match="with itself"), pytest.raises(TransactionConflict, match="were made 3 times"):
-        d.transact(lambda t: d.set("p/a", t["p/a"] + 1), attempts=3)
+        d.transact(lambda t: write_for_body(d.set, "p/a", t["p/a"] + 1), attempts=3)
     assert d["p/a"] == 4
 
     # In a `with` block, the direct write clears the sub-dict that the transaction has read from.
     with pytest.raises(TransactionConflict, match=r"read 'p/\*' .* were made once"), d.transaction() as t:
         t["b"] = t["p/a"]
-        d.sub("p/").clear()
+        write_for_body(d.sub("p/").clear)
 
 
 def test_a_write_before_the_read_is_no_mistake(replidict_dict):
@@ -735,9 +700,9 @@ def test_a_write_before_the_read_is_no_mistake(replidict_dict):
     d = replidict_dict
 
     def body(t):
-        d.setdefault("a", 0)
+        write_for_body(d.setdefault, "a", 0)
         t["b"] = t["a"]
-        d.transact(lambda inner: inner.set("c", inner["a"]))
+        write_for_body(d.transact, lambda inner: inner.set("c", inner["a"]))
         # After `LOSSES` conflicts, the transaction takes a lock on its keys. Cause one more than that.
         if t["b"] <= LOSSES:
             write_concurrently(d.increment, "a")
@@ -756,11 +721,11 @@ def test_a_key_that_is_set_twice_keeps_its_first_form(d):
 
 
 def test_a_fenced_write_through_the_dict_is_named_as_the_cause_of_a_conflict(d):
-    """If the body reads a key through the transaction and writes it through the dict, the error says so, also if that
+    """If the body reads a key and has another thread write it through the dict, the error says so, also if that
     write has a fence."""
 
     def body(t):
-        d.set("a", t["a"] + 1, fence=held)
+        write_for_body(partial(d.set, fence=held), "a", t["a"] + 1)
         t["b"] = "never"
 
     conflict = pytest.raises(TransactionConflict, match="the transaction conflicts with itself")
@@ -781,7 +746,7 @@ def test_a_write_in_a_nested_body_is_named_as_the_cause_of_a_conflict(d):
 
     def outer(t):
         t["b"] = t["a"]
-        d.transact(lambda inner: d.increment("a"))
+        d.transact(lambda inner: write_for_body(d.increment, "a"))
 
     conflict = pytest.raises(TransactionConflict, match="the transaction conflicts with itself")
     with warnings.catch_warnings(action="ignore"), conflict:
@@ -807,7 +772,7 @@ def test_a_final_conflict_admits_the_writes_that_went_around_the_transaction(d):
         t["b"] = t["a"]
         runs.append(t)
         if len(runs) == 1:
-            d.increment("a")
+            write_for_body(d.increment, "a")
         else:
             write_concurrently(lambda: d.increment("a"))
 

@@ -18,7 +18,7 @@ from replidict.fsm.key_map import Hiding, KeyMap
 from replidict.local_copy.key_ranges import TRIES
 from replidict.local_copy.watch_history import MIRRORED_ENTRIES
 from tests.support.clusters import QUICK, alone, cluster, emptied, opener_for, standing_still, wait_until
-from tests.support.concurrency import write_concurrently
+from tests.support.concurrency import write_concurrently, write_for_body
 from tests.support.internals import copy_of
 
 COUNT = 200
@@ -76,7 +76,7 @@ def test_a_transaction_that_only_reads_outlives_changes_to_what_it_has_read(dict
     d.update({"a": 1, "b": 2, "c": 3, 4: 4, "e/1": 5})
     with d.transaction() as t:
         assert t["a"] == 1
-        d["a"] = 0
+        write_concurrently(d.set, "a", 0)
         assert (t["b"], t["c"], t[4], t["a"]) == (2, 3, 4, 1)
         if copy_of(d).prefixes is None:  # only a full copy knows which keys were removed
             assert "absent" not in t and t.scan("e/") == [("e/1", 5)]
@@ -259,7 +259,7 @@ def test_a_write_that_changes_nothing_is_not_blamed_for_a_conflict(dict_of_modul
 
     def body(t, write):
         t["b"] = t["a"], t.get("absent")
-        write(d)
+        write_for_body(write, d)
         if t["a"] < 2:
             write_concurrently(d.increment, "a")
 

@@ -21,6 +21,7 @@ from replidict import DecodingError, EncodingError, ReplicatedDict, ReplidictErr
 from replidict.calls.typed.conversion import _may_shrink
 from tests.api.transaction_model import CALLS, Model, outcome
 from tests.support.clusters import QUICK, emptied
+from tests.support.concurrency import write_concurrently
 from tests.support.typed_values import (
     KINDS,
     Account,
@@ -474,7 +475,7 @@ def test_a_read_through_a_view_is_checked(d):
     with pytest.raises(TransactionConflict) as conflict, d.transaction() as t:
         assert "ann" not in t.sub("users/", type=User)
         t.sub("users/", type=User)["bob"] = BOB
-        d["users/ann"] = 1
+        write_concurrently(d.set, "users/ann", 1)
     assert conflict.value.keys == ("users/ann",) and "users/bob" not in d
 
 

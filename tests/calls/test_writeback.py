@@ -271,13 +271,13 @@ def test_a_loop_does_not_bring_back_a_replaced_value(d):
 def test_a_retry_begins_with_new_objects(d):
     """With `writeback=True`, a retry reads fresh values, so the change from the attempt that conflicted is not applied
     twice."""
-    conflicts = [d.submit]
+    conflicts = [d.set]
 
     def body(t):
         pay(t)
         if conflicts:
             # Only in the first run, another write sets the takings to 100.
-            conflicts.pop()("takings", 100).result()
+            write_concurrently(conflicts.pop(), "takings", 100)
 
     d.transact(body, writeback=True)
     assert d.snapshot() == {"ann": {"balance": 40}, "takings": 110}

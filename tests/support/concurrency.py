@@ -11,7 +11,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import Context
+from contextvars import Context, copy_context
 from typing import Any
 
 
@@ -27,6 +27,12 @@ def write_concurrently(write: Callable[..., Any], *arguments: object) -> Any:
     if inspect.iscoroutinefunction(write):
         return asyncio.create_task(write(*arguments), context=Context())
     return Context().run(write, *arguments)
+
+
+def write_for_body(write: Callable[..., Any], *arguments: object) -> Any:
+    """In the body of a transaction, have a thread make a write on its behalf, as `asyncio.to_thread` would."""
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(copy_context().run, write, *arguments).result()
 
 
 def raised_by(call: Callable[[], object]) -> type[BaseException] | None:
