@@ -74,9 +74,9 @@ class Lock(BaseLock):
     async def __aexit__(self, kind: type[BaseException] | None, *exception: object) -> None:
         try:
             await self.release()
-        except (ReplidictError, RuntimeError):
+        except (ReplidictError, RuntimeError) as error:
             if kind is None:
-                raise
+                self._raise_after_block(error)
 
     def __repr__(self) -> str:
         if self._spec.permits > 1:

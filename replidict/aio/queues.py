@@ -245,7 +245,7 @@ class Job(BaseJob[V]):
             try:
                 await (self.done() if self._unawaited is None else self._give_back_or_fail(self._unawaited))
             except BaseException as failure:
-                self._leave(failure)  # otherwise this worker would keep holding the job
+                self._fail_after_block(failure)
                 raise
 
 

@@ -40,7 +40,7 @@ from replidict.fsm.outcomes import in_columns
 from replidict.fsm.state_machine import StateMachine
 from replidict.testing import Cluster
 from tests.api.transaction_model import CALLS, Model, outcome
-from tests.support.clusters import QUICK, Dict, cluster, wait_until
+from tests.support.clusters import QUICK, Dict, cluster, standing_still, wait_until
 from tests.support.concurrency import in_threads, write_concurrently, write_for_body
 from tests.support.internals import copy_of
 
@@ -789,3 +789,64 @@ def test_a_blind_write_with_a_damaged_counter_stores_nothing(d):
     with pytest.raises(TypeError, match="'count' should be a counter"):
         BlindWrite(values={"part": (1, None)}, increments={"count": 1}).commit(d)
     assert "part" not in d
+
+
+def remove_in_block(d, key, **options):
+    with d.transaction(**options) as t:
+        t.pop(key, None)
+
+
+async def remove_in_async_block(d, key):
+    async with d.aio.transaction() as t:
+        t.pop(key, None)
+
+
+REMOVALS = {
+    "block": remove_in_block,
+    "async block": lambda d, key: asyncio.run(remove_in_async_block(d, key)),
+    "transact": lambda d, key: d.transact(lambda t: t.pop(key, None)),
+    "async transact": lambda d, key: asyncio.run(d.aio.transact(lambda t: t.pop(key, None))),
+}
+
+
+def while_it_lags(d, write, remove):
+    """Hold up the copy of a dict, make a write, and begin a removal. The copy goes on once that waits or is over."""
+    copy = copy_of(d)
+    with ThreadPoolExecutor(1) as pool:
+        with standing_still(d):
+            pool.submit(write).result()
+            queued = copy.proposals.queued
+            removing = pool.submit(remove)
+            wait_until(lambda: removing.done() or copy.reads.new or copy.proposals.queued > queued, "it waits")
+        removing.result()
+
+
+def test_a_transaction_sees_a_write_that_has_completed_on_another_node():
+    """A block on a copy that lags behind doesn't miss the key that it is to remove."""
+    with Cluster(3) as nodes:
+        leader = nodes[nodes.leader()]
+        follower = nodes[(nodes.leader() + 1) % 3]
+        for key, remove in REMOVALS.items():
+            while_it_lags(follower, partial(leader.set, key, 1), partial(remove, follower, key))
+            assert leader.get(key, linearizable=True) is None, key
+
+
+def test_a_transaction_does_not_overtake_a_submitted_write(any_dict):
+    """The writes of one thread are applied in order, even with `linearizable=False`."""
+    d = any_dict
+    removals = REMOVALS | {"local block": partial(remove_in_block, linearizable=False)}
+    if not copy_of(d).copies("key"):
+        del removals["async block"]  # it can't read through the node
+    for remove in removals.values():
+        while_it_lags(d, partial(d.submit, "key", 1), partial(remove, d, "key"))
+        d["later"] = 1
+        assert "key" not in d
+
+
+def test_a_transaction_does_not_wait_for_the_writes_of_other_threads(d):
+    """A block with `linearizable=False` reads the local copy, whatever other threads have submitted."""
+    d.submit("key", 0).result()
+    with standing_still(d):
+        in_threads(lambda: d.submit("key", 1))
+        with d.transaction(linearizable=False, timeout=0.1) as t:
+            assert t["key"] == 0
