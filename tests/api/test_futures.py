@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import sys
 import threading
 import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from replidict import ClosedError, ReplicatedDict, StorageError
-from tests.support.clusters import Dict, free_addresses, standing_still, wait_until
+from replidict import ClosedError, DictFull, ReplicatedDict, ReplidictError, StorageError
+from tests.support.clusters import QUICK, Dict, Opener, free_addresses, standing_still, wait_until
 from tests.support.internals import copy_of
 
 TIMEOUT = 60.0  # seconds
@@ -147,11 +151,78 @@ def test_a_callback_may_close_the_dict(alone: Dict) -> None:
 def test_a_failure_that_nobody_asked_for_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """If a write fails and the program never asks its future for the result, the error is logged."""
     address, nobody = free_addresses(2)
-    with ReplicatedDict[Any, Any](tmp_path / "d", address=address, peers=[nobody], timeout=0.1) as d:
+    d = ReplicatedDict[Any, Any](tmp_path / "d", address=address, peers=[nobody], timeout=0.1)
+    with pytest.raises(ReplidictError, match="nobody has examined"), d:
         assert d.submit("a", 1).exception() is not None
         d.submit("b", 2)
         wait_until(lambda: "nobody asked for its result" in caplog.text, "it is logged")
-        assert caplog.text.count("nobody asked for its result") == 1
+    assert caplog.text.count("nobody asked for its result") == 1
+
+
+def submit_too_much(d: Dict, **options: Any) -> Future[int]:
+    d.set_quota("rows/", "1KB")
+    return d.sub("rows/", **options).submit("1", bytes(5000))
+
+
+@pytest.fixture
+def no_garbage_collection() -> Iterator[None]:
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("no_garbage_collection")
+@pytest.mark.parametrize("options", [{}, {"type": bytes, "keep_unknown": True}], ids=["queued", "waiting"])
+def test_close_reports_a_failure_whose_future_was_dropped(open_dict: Opener, options: dict[str, Any]) -> None:
+    """`close` raises once, after it has closed the dict. Other writes were applied, so that is no `NotCommitted`."""
+    d = open_dict()
+    d.submit("paid", 10)
+    submit_too_much(d, **options)
+    with pytest.raises(ReplidictError, match=r"quota.*`future\.result\(\)`") as caught:
+        d.close()
+    assert type(caught.value) is ReplidictError and isinstance(caught.value.__cause__, DictFull)
+    d.close()
+    with open_dict() as d:
+        assert d == {"paid": 10}
+
+
+def test_close_leaves_a_failure_to_the_program_that_knows_of_it(tmp_path: Path) -> None:
+    """There is no error for a future that was examined, has a callback, or may still be examined."""
+    with ReplicatedDict[Any, Any](tmp_path, options=QUICK) as d:
+        assert submit_too_much(d).exception()
+        submit_too_much(d).add_done_callback(id)
+        kept = submit_too_much(d)
+    assert isinstance(kept.exception(), DictFull)
+
+
+def fail_in_block(d: Dict, error: BaseException) -> None:
+    with d:
+        raise error
+
+
+def fail_before_close(d: Dict, error: BaseException) -> None:
+    with closing(d):
+        raise error
+
+
+def fail_in_coroutine(d: Dict, error: BaseException) -> None:
+    async def fail() -> None:
+        try:
+            raise error
+        finally:
+            await d.aio.close()
+
+    asyncio.run(fail())
+
+
+@pytest.mark.parametrize("fail", [fail_in_block, fail_before_close, fail_in_coroutine])
+def test_close_hides_no_other_error(tmp_path: Path, fail: Callable[[Dict, BaseException], None]) -> None:
+    """The error that is under way is the one that is raised. But a program must not exit as if all were well."""
+    for error, expected in [(KeyError(), KeyError), (SystemExit(0), ReplidictError)]:
+        d = ReplicatedDict[Any, Any](tmp_path, options=QUICK)
+        submit_too_much(d)
+        with pytest.raises(expected):
+            fail(d, error)
 
 
 def test_failures_do_not_share_a_traceback(alone: Dict) -> None:

@@ -43,7 +43,6 @@ NEVER_RAISES = {
     "Listener.close",
     "Registration.close",
     "Schedule.close",
-    "ReplicatedDict.close",
     "ReplicatedDict.items",
     "ReplicatedDict.keys",
     "ReplicatedDict.status",
