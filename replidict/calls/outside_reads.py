@@ -107,11 +107,7 @@ class CheckedKeyspace(Keyspace):
 
     @override
     def items(self, *, values: bool = True) -> Mapping[Hashable, Item]:
-        if self.lists(self.prefix):
-            revision = self.machine.settled
-            items = self.map.copy()
-        else:
-            revision, items = self.fetch_all(values=values)
+        revision, items = self.items_with_revision(values=values)
         self._outside_reads.add_listing(self.prefix, items, revision)
         return items
 

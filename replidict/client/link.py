@@ -29,7 +29,6 @@ from replidict.errors import ReplidictError, StorageError
 from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy.leases import HeldLeases
 from replidict.local_copy.proposals import Proposals
-from replidict.local_copy.unconfirmed_reads import UnconfirmedReads
 from replidict.messages import copy_messages as msg
 from replidict.options import NO_NETWORK
 from replidict.runtime.poller import Poller
@@ -49,7 +48,7 @@ class LinkedCopy(Protocol):
     """What a link needs from its `RemoteCopy`."""
 
     is_readable: bool
-    unconfirmed_reads: UnconfirmedReads | None
+    needs_confirmation: bool
     has_state: bool
     prefixes: tuple[str, ...] | None
     leases: HeldLeases
@@ -63,6 +62,12 @@ class LinkedCopy(Protocol):
 
     def show_copy(self) -> None:
         """Let readers use the copy."""
+
+    def begin_stale_reads(self) -> None:
+        """Note what the program reads from now on, because the copy is not up to date."""
+
+    def note_caught_up(self) -> None:
+        """Note that the copy is up to date."""
 
     def show_when_confirmed(self, is_confirmed: bool) -> None:
         """Let readers use the copy if a leader has confirmed it, or if they have waited long enough."""

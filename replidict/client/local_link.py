@@ -144,7 +144,7 @@ class LocalLink(NodeLink):
     def step(self) -> None:
         self._keep_connected()
         self._watch_silence()
-        if self.copy.has_state and self.copy.unconfirmed_reads is not None:
+        if self.copy.has_state and self.copy.needs_confirmation:
             self.copy.show_when_confirmed(self._is_confirmed())
 
     def _is_confirmed(self) -> bool:

@@ -99,6 +99,7 @@ class NetworkLink(NodeLink):
         self._stepped_at = clock()
         self._first_status_at: float | None = None  # when the first status arrived on the current connection
         self._loaded_at: float | None = None  # when the first state arrived
+        self._has_shown_old_copy = False  # until that copy has caught up
         self._log_throttle = LogThrottle("connected process")
 
     @override
@@ -194,6 +195,9 @@ class NetworkLink(NodeLink):
             self._check(self.connection, now)
         if not self.copy.is_readable and self.copy.has_state:
             self._show_if_current(now)
+        elif self._has_shown_old_copy and self._has_caught_up:
+            self._has_shown_old_copy = False
+            self.copy.note_caught_up()
         if self.connection is None:
             self._seek(now)
         if self._side is not None:
@@ -251,6 +255,12 @@ class NetworkLink(NodeLink):
     def _search_time(self) -> float:
         return min(SEARCH_FOR, self._timeout / 2)
 
+    @property
+    def _has_caught_up(self) -> bool:
+        """Whether the copy has applied the first index that its node is known to have had while it was current."""
+        needed_index = self._judge.health.first_current
+        return needed_index is not None and self.last_applied >= needed_index
+
     def _show_if_current(self, now: float) -> None:
         """Decide whether readers may use the first copy that this process has loaded. They may as soon as it has caught
         up with the cluster. If the node itself is behind, try another one. When the search is over, show the old copy
@@ -258,8 +268,7 @@ class NetworkLink(NodeLink):
         if self._loaded_at is None:
             self._loaded_at = now
         health = self._judge.health
-        needed_index = health.first_current  # the copy has caught up once it has applied this index, if that is known
-        if needed_index is not None and self.last_applied >= needed_index:
+        if self._has_caught_up:
             self.copy.show_copy()
         elif now >= self._loaded_at + self._search_time:
             self._end_search(now)
@@ -284,6 +293,8 @@ class NetworkLink(NodeLink):
                 f"the copy of {self.address}. Check that a majority of the voters is running and reachable"
             )
             self._log_throttle.log("old copy", now, why)
+        self._has_shown_old_copy = True
+        self.copy.begin_stale_reads()
         self.copy.show_copy()
 
     def _leave_node(self, verdict: Verdict) -> None:

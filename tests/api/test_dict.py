@@ -733,7 +733,7 @@ def operations_of(
 
     node: Any = SimpleNamespace(consensus=SimpleNamespace(clock=clock), clock=clock, **{"machine": None} | attributes)
     node.prefixes = None
-    node.unconfirmed_reads = None
+    node.stale_reads = None
     node.access = None
     node.copies = lambda key: True
     node.proposals = SimpleNamespace(has_token=False)

@@ -100,7 +100,7 @@ class Node:
     def begin(self, before_each_look=None):
         """Return the reads of a new transaction."""
         machine = self.machine if before_each_look is None else Interrupted(self.machine, before_each_look)
-        copy = SimpleNamespace(machine=machine, prefixes=None, unconfirmed_reads=None)
+        copy = SimpleNamespace(machine=machine, prefixes=None, stale_reads=None)
         return ReadSet(Keyspace(copy, OPTIONS), self.history)
 
     def writing(self, *writes):
@@ -228,7 +228,7 @@ def remote_reads(node, copied):
         copies=copies,
         lists=copies,
         access=None,
-        unconfirmed_reads=None,
+        stale_reads=None,
         is_loading=False,
         await_copy=lambda seconds: None,
         check_access=lambda touch: None,

@@ -94,7 +94,9 @@ def test_all_parts_of_a_write_for_a_token_are_checked_against_it():
 @pytest.mark.parametrize("is_query", [False, True])
 def test_a_linearizable_read_waits_behind_an_abandoned_write(is_query):
     """That holds for a partial copy's queries too. If the outcome stays open, the read fails."""
-    copy = leader({"clock.return_value": 0.0, "proposals.doubt": object(), "unconfirmed_reads": None})
+    copy = leader(
+        {"clock.return_value": 0.0, "proposals.doubt": object(), "needs_confirmation": False, "stale_reads": None}
+    )
     waiter = ThreadWaiter(copy)
     steps = waiter.ask(Find([]), 1.0, linearizable=True) if is_query else waiter.read_barrier(1.0)
     next(steps)

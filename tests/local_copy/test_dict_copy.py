@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from operator import contains, getitem
 from random import Random
 from unittest.mock import Mock
 
@@ -12,7 +11,6 @@ from replidict.errors import ReadTimeout, RemovedError, ReplidictError, StorageE
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import Access
 from replidict.fsm.loaded_state import LoadedState
-from replidict.fsm.values.codec import encode_key
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.options import Options
 from tests.support.state_machine import machine_after, perform
@@ -67,19 +65,17 @@ def test_a_new_copy_does_not_fall_back_while_a_leader_can_fill_it(copy, is_new, 
     assert copy.request_fallback() is shown
 
 
-@pytest.mark.parametrize("read", [getitem, contains, lambda items, key: items.get(key)])
-def test_each_kind_of_lookup_in_an_unconfirmed_copy_is_noted(copy, read):
-    """So the copy can tell later that the program has missed a write to that key."""
+@pytest.mark.parametrize("has_missed_a_write", [True, False])
+def test_stale_reads_are_kept_only_if_the_copy_was_behind(copy, has_missed_a_write):
+    """If a leader confirms the copy as it was shown, plain reads and writes stop paying for the check."""
     copy.withhold_copy()
     copy.show_when_confirmed(False)
     copy.fall_back()
-    machine = copy.machine
-    perform(machine, put("b", 2), put("a", 2))
-    read(machine.readable, "a")
-    assert not copy.unconfirmed_reads.include(encode_key("b"))
-    assert not copy.unconfirmed_reads.has_missed(machine.items["a"])
-    perform(machine, put("a", 3))
-    assert copy.unconfirmed_reads.has_missed(machine.items["a"])
+    assert copy.stale_reads is not None and copy.read_observers
+    if has_missed_a_write:
+        perform(copy.machine, put("a", 2))
+    copy.show_when_confirmed(True)
+    assert (copy.stale_reads is not None) is bool(copy.read_observers) is has_missed_a_write
 
 
 def test_a_partial_copy_answers_only_for_what_it_has_completely(copy):

@@ -420,9 +420,9 @@ def test_the_outcomes_of_other_processes_are_ignored() -> None:
     p.commit(request)
     (command,) = p.step()
     p.commit(batch(1, increment("counter"), session=other))
-    assert outcomes(write) == ["waiting"] and not p.proposals.has_written
+    assert outcomes(write) == ["waiting"]
     p.commit(command)
-    assert outcomes(write) == [2] and p.proposals.has_written
+    assert outcomes(write) == [2]
 
 
 def test_a_second_session_is_closed_at_once() -> None:

@@ -11,11 +11,10 @@ from threading import get_ident
 import pytest
 
 from replidict import NotCommitted, ReplicatedDict, TransactionConflict
-from replidict.fsm.key_map import KeyMap
 from replidict.fsm.values.codec import encode_key
 from replidict.local_copy import unconfirmed_reads
 from replidict.local_copy.unconfirmed_reads import UnconfirmedReads
-from tests.support.clusters import QUICK, cluster, open_member, opener_for, wait_until
+from tests.support.clusters import KINDS, QUICK, cluster, open_member, opener_for, wait_until
 from tests.support.internals import copy_of
 
 
@@ -34,7 +33,8 @@ def stale_node_without_leader(root, missed, kind="own", known=("old", "unchanged
         if kind != "own":
             d = stack.enter_context(opener_for(d, root / "n0", kind, timeout=60)())
             assert not d.wait_ready(0)
-        wait_until(lambda: copy_of(d).is_unconfirmed, "only the confirmation is missing")
+        if not kind.startswith("connected"):  # `connect` has already shown its copy
+            wait_until(lambda: copy_of(d).is_unconfirmed, "only the confirmation is missing")
         d.get("anything", timeout=0)
 
         def errors_of(writes):
@@ -51,10 +51,10 @@ def stale_node_without_leader(root, missed, kind="own", known=("old", "unchanged
 
 
 @pytest.mark.further_cases_exhaustive
-@pytest.mark.parametrize("kind", ["own", "attached", "attached-part", "attached-none"])
+@pytest.mark.parametrize("kind", KINDS)
 def test_only_a_write_over_what_was_read_and_has_changed_is_refused(tmp_path, kind):
     """A program reads a stale copy without a leader, and then writes. A write is refused only if it would replace a
-    value that the program has read and that has changed meanwhile. Once the copy is confirmed, nothing is checked.
+    value that the program has read and that has changed meanwhile. A retry is not refused.
     """
     keys = ["old", "in", "get", "many", "counted/1", "scanned/1", "cleared/1", (1, 2), "unread", "same", "typed/1"]
     with stale_node_without_leader(tmp_path, dict.fromkeys(keys, "new"), kind) as (d, errors_of):
@@ -79,9 +79,9 @@ def test_only_a_write_over_what_was_read_and_has_changed_is_refused(tmp_path, ki
             "counted/1": lambda: d.set("counted/1", "mine", ttl=60),
             "1": d.sub("cleared/").clear,
             (1, 2): lambda: d.set((1, 2), "mine"),
+            "scanned/1": lambda: d.set("scanned/1", "mine"),
         }
         allowed = [
-            lambda: d.set("scanned/1", "mine"),
             lambda: d.set("unread", "mine"),
             lambda: d.set("unchanged", "mine"),
             lambda: d.set("absent", "mine"),
@@ -90,18 +90,94 @@ def test_only_a_write_over_what_was_read_and_has_changed_is_refused(tmp_path, ki
         ]
         errors = errors_of([*refused.values(), *allowed])
         assert [error and error.keys for error in errors] == [(key,) for key in refused] + [None] * len(allowed)
-        assert "wait_ready()" in str(errors[0])
-        written = dict.fromkeys(["scanned/1", "unread", "unchanged", "absent", "typed/1"], "mine")
+        assert "wait_ready()" in str(errors[1])
+        written = dict.fromkeys(["unread", "unchanged", "absent", "typed/1"], "mine")
         assert d.snapshot() == dict.fromkeys(keys, "new") | written
 
-        # The copy is confirmed now, so a write that was refused before succeeds.
         d["in"] = "mine"
-        wait_until(lambda: copy_of(d).unconfirmed_reads is None, "reads are no longer noted")
+
+
+def read_in_transaction(view):
+    view.transact(lambda t: t["k"])
+
+
+def read_by_watch(view):
+    with view.watch("k", snapshot=True) as watch:
+        watch.next(60)
+
+
+NEW_READS = [
+    lambda view: view["k"],
+    lambda view: view.get_many(["k"]),
+    lambda view: view.versioned("k"),
+    lambda view: asyncio.run(view.aio.get("k")),
+    lambda view: asyncio.run(view.aio.snapshot()),
+    lambda view: view.scan(),
+    read_in_transaction,
+    read_by_watch,
+]
+
+
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("kind", ["own", "attached-none"])
+def test_the_check_lasts_until_the_program_knows_better(tmp_path, kind):
+    """The node's first write doesn't end the check. Any new read of a key does, and so does a refusal, so that a retry
+    can succeed. `wait_ready` ends it for all keys."""
+    keys = [*(f"{number}/k" for number in range(len(NEW_READS))), "counted/k", "last"]
+    with stale_node_without_leader(tmp_path, dict.fromkeys(keys, "new"), kind) as (d, errors_of):
+        assert not d.get_many(keys)
+        assert errors_of([lambda: d.set("started", True)]) == [None]
+        for number, read in enumerate(NEW_READS):
+            view = d.sub(f"{number}/")
+            read(view)
+            view["k"] = "mine"
+        view = d.sub("counted/")
+        assert len(view) == 1 and not view.add("k", "mine")  # neither of these shows the value
+        with pytest.raises(TransactionConflict, match=r"`get\('k'\)`"):
+            view["k"] = "mine"
+        view["k"] = "mine"
+        assert d.wait_ready() and not copy_of(d).read_observers
+        del d["last"]
+
+
+@pytest.mark.slow
+def test_a_later_write_of_another_node_is_not_missed(tmp_path):
+    """Once the copy is up to date, its reads are as good as any plain read. An assignment overwrites what comes after
+    that, as it does on every node. `barrier` ends the check."""
+    with stale_node_without_leader(tmp_path, {"other": 1}) as (d, errors_of):
+        assert d["old"] == "old"
+        assert errors_of([lambda: d.set("started", True)]) == [None]
+        wait_until(lambda: not copy_of(d).needs_confirmation, "the copy is confirmed")
+        with ReplicatedDict.connect(d.status().address) as other:
+            other["old"] = "theirs"
+        d["old"] = "mine"
+        assert copy_of(d).read_observers
+        asyncio.run(d.aio.barrier())
+        assert not copy_of(d).read_observers
+
+
+@pytest.mark.slow
+def test_a_watch_makes_up_for_its_old_snapshot(tmp_path):
+    """A program that has got the newer value as an event has not missed it."""
+    with (
+        stale_node_without_leader(tmp_path, {"old": "new"}) as (d, errors_of),
+        d.watch(snapshot=True) as watch,
+    ):
+        assert watch.next(0).kind == "snapshot"
+        assert errors_of([lambda: d.set("started", True)]) == [None]
+        assert watch.next(60).events[0].value == "new"
+        d["old"] = "mine"
 
 
 def in_transaction(view):
     with view.transaction() as t:
         t["k"] = "mine"
+
+
+def submit(view):
+    future = view.submit("k", "mine")
+    view.get("other", linearizable=True)  # `errors_of` can't see the wait for a future
+    future.result()
 
 
 REFUSING = {
@@ -112,19 +188,17 @@ REFUSING = {
     "delete": lambda view: view.delete("k"),
     "__delitem__": lambda view: view.__delitem__("k"),
     "clear": lambda view: view.clear(),
-}
-DESTRUCTIVE = REFUSING | {
     "set_many": lambda view: view.set_many({"k": "mine"}),
     "delete_many": lambda view: view.delete_many(["k"]),
-    "pop": lambda view: view.pop("k"),
-    "popitem": lambda view: view.popitem(),
     "expire": lambda view: view.expire("k", 0.001),
     "register": lambda view: view.register("k", "mine").close(),
     "transaction": in_transaction,
     "transact": lambda view: view.transact(lambda t: t.set("k", "mine")),
-    "submit": lambda view: view.submit("k", "mine").result(),
+    "submit": submit,
 }
-"""Every public call that overwrites or deletes a key, whatever it holds."""
+"""Every public call that overwrites or deletes a key without using its value."""
+
+DESTRUCTIVE = REFUSING | {"pop": lambda view: view.pop("k"), "popitem": lambda view: view.popitem()}
 
 BASED_ON_CURRENT_DATA = "add compare_and_set edit increment replace revert set_if setdefault"
 WRITING_NO_GIVEN_KEY = """
@@ -151,9 +225,9 @@ def test_no_destructive_call_is_missing():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "attached-none"])
-def test_each_destructive_call_after_each_kind_of_read(tmp_path, caplog, kind):
-    """Only `set`, `update`, `delete` and `clear` refuse, and only after a lookup or a count of 0. Any other write over
-    a missed value is made, and is logged if the key was read."""
+def test_each_destructive_call_after_each_kind_of_read(tmp_path, kind):
+    """Every write over a missed value is refused after a lookup, a listing or a count of 0. `pop` and `popitem` are
+    not, because they return the value that they remove."""
     cases = {f"{read}/{call}/": (read, call) for read in READS for call in DESTRUCTIVE}
     missed = {f"{prefix}k": "new" for prefix in cases}
     known = [key for key in missed if not key.startswith("count of 0")]
@@ -162,28 +236,27 @@ def test_each_destructive_call_after_each_kind_of_read(tmp_path, caplog, kind):
             READS[read](d.sub(prefix))
         writes = []
         for prefix, (_, call) in cases.items():
-            typing = {"type": str, "keep_unknown": True} if call == "submit" else {}  # this makes `submit` wait
-            writes.append(partial(DESTRUCTIVE[call], d.sub(prefix, **typing)))
+            writes.append(partial(DESTRUCTIVE[call], d.sub(prefix)))
         errors = errors_of(writes)
         kept = set()
         for (prefix, (read, call)), error in zip(cases.items(), errors, strict=True):
-            is_refused = call in REFUSING and read in ("lookup", "count of 0")
+            is_refused = call in REFUSING and read in ("lookup", "listing", "count of 0")
             assert isinstance(error, TransactionConflict) if is_refused else error is None, (prefix, error)
-            assert (f"'{prefix}k'" in caplog.text) == (read != "none" and not is_refused), prefix
             if is_refused:
                 kept.add(f"{prefix}k")
         wait_until(lambda: {key for key, value in d.items() if value == "new"} == kept, "the other writes are made")
 
 
 @pytest.mark.slow
-def test_submit_warns_once_without_waiting(tmp_path, caplog):
-    """`submit` returns at once, so it warns of a key that was read before it knows of a newer value."""
+def test_submit_waits_only_for_a_key_that_was_read(tmp_path):
+    """`submit` returns at once for any other key. The future of a refused write has the error."""
     with stale_node_without_leader(tmp_path, {"old": "new"}) as (d, errors_of):
-        d.submit("unread", 1)
-        futures = [d.submit("old", d["old"] + "er") for _ in range(2)]
-        assert caplog.text.count("submit() may replace a newer value of 'old'") == 1
-        assert errors_of([d.barrier]) == [None]
-        assert futures[-1].result() and d["old"] == "older"
+        unread = d.submit("unread", 1)
+        futures = []
+        value = d["old"] + "er"
+        assert errors_of([lambda: futures.append(d.submit("old", value))]) == [None]
+        assert isinstance(futures[0].exception(), TransactionConflict)
+        assert unread.result() and d["old"] == "new"
 
 
 @pytest.mark.slow
@@ -204,14 +277,14 @@ def test_coroutines_are_refused_and_adapters_are_not(tmp_path):
             await task
 
         errors = errors_of([lambda: asyncio.run(write()), lambda: jobs.remove_job("job")])
-        assert [type(error) for error in errors] == [TransactionConflict, type(None)]
+        assert [isinstance(error, TransactionConflict) for error in errors] == [True, False] and errors[1] is None
         assert d["users"] == ["ann"] and "apscheduler/job" not in d
 
 
 @pytest.mark.slow
-def test_a_snapshot_counts_as_a_read_if_the_program_gets_it(tmp_path, caplog):
+def test_a_snapshot_counts_as_a_read_if_the_program_gets_it(tmp_path):
     """A watch or listener with `snapshot=True` counts as a read of the stale copy, so a write over a missed value
-    is logged, or refused if the key was named. A listener without a snapshot does not count.
+    is refused. A listener without a snapshot does not count.
     """
     keys = ["watched/1", "heard", "not heard"]
     with stale_node_without_leader(tmp_path, dict.fromkeys(keys, "new")) as (d, errors_of):
@@ -220,8 +293,7 @@ def test_a_snapshot_counts_as_a_read_if_the_program_gets_it(tmp_path, caplog):
         d.on_change(id, "heard", snapshot=True).close()
         d.on_change(id, "not heard").close()
         errors = errors_of([partial(d.set, key, "mine") for key in keys])
-        assert [type(error) for error in errors] == [type(None), TransactionConflict, type(None)]
-    assert "'watched/1'" in caplog.text and "'not heard'" not in caplog.text
+        assert [error and error.keys for error in errors] == [("watched/1",), ("heard",), None]
 
 
 @pytest.mark.slow
@@ -241,8 +313,8 @@ def test_a_program_that_reads_without_end_is_taken_to_have_read_everything(monke
     memory used on a node that never gets a leader.
     """
     monkeypatch.setattr(unconfirmed_reads, "KEYS_MAX", 1)
-    reads = UnconfirmedReads(KeyMap())
-    reads.note_key("a")
-    assert not reads.include(encode_key("c"))
-    reads.note_key("b")
-    assert reads.include(encode_key("c"))
+    reads = UnconfirmedReads(0)
+    reads.note_key("a", None)
+    assert not reads.may_have_missed(encode_key("c"))
+    reads.note_key("b", None)
+    assert reads.may_have_missed(encode_key("c"))
