@@ -83,7 +83,9 @@ def row_of(machine: StateMachine, item: Item, values: bool = True, job: JobRecor
     if (expiring := leases.expiring.get(item.position)) is None:
         return Row(item.key, value, item.revision, item.position, None, None, job)
     deadline = leases.deadline(item.position)
-    return Row(item.key, value, item.revision, item.position, deadline, expiring.lease, job, expiring.wall_ms)
+    lease = expiring.lease
+    own_deadline = None if lease is None else leases.expiry(item.position)[0]
+    return Row(item.key, value, item.revision, item.position, deadline, lease, job, expiring.wall_ms, own_deadline)
 
 
 def _find(copy: DictCopy, query: q.Find) -> Answer:

@@ -77,6 +77,10 @@ class OutsideReads:
             last_of_full_page = page[-1][0] if len(page) == limit else None
             self._add_range(range_of_page(prefix, after, last_of_full_page, reverse), items, at)
 
+    def add_expiry(self, copy: DictCopy, item: Item, deadline: int | None) -> None:
+        """Add the read of a key's ttl, as for `ReadSet.add_expiry`."""
+        self._reads.add_expiry(copy, item, deadline)
+
     def add_whole(self, revision: int) -> None:
         """Make the transaction depend on the whole dict, as it was at this revision."""
         self.whole = revision if self.whole is None else min(self.whole, revision)
@@ -120,3 +124,12 @@ class CheckedKeyspace(Keyspace):
         full_page = [(self.prefix + key, item) for key, item in page]
         self._outside_reads.add_page(self.full_prefix(prefix), full_after, limit, reverse, full_page, revision)
         return revision, page
+
+    @override
+    def pairs_with_deadlines(
+        self, prefix: str, after: str | None, limit: int | None, reverse: bool
+    ) -> list[tuple[str, Item, int | None]]:
+        page = super().pairs_with_deadlines(prefix, after, limit, reverse)
+        for _, item, deadline in page:
+            self._outside_reads.add_expiry(self._copy, item, deadline)
+        return page

@@ -80,6 +80,8 @@ def _conditions(transaction: cmd.Transact) -> list[str]:
             end = "" if key_range.behind is None else f" before {literal(key_range.behind)}"
             where = f"under {literal(key_range.prefix)}{start}{end}"
             conditions.append(f"{count} {noun_for(count, 'key')} {where} up to revision {highest_revision}")
+    if isinstance(transaction, cmd.TransactWithExpiries):
+        conditions += [f"{_field('key', key)} with the same ttl" for key, _, _ in transaction.expiries]
     return conditions
 
 

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+import pickle
+from dataclasses import dataclass, replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
 from replidict import LeaseLost, LockLost, ReplicatedDict, ReplidictError, TransactionConflict
+from replidict.fsm import commands as cmd
 from replidict.local_copy import key_ranges
+from replidict.local_copy.calls import Prepared
+from replidict.local_copy.waiting import Waiter, run
 from replidict.testing import simulate
-from tests.support.clusters import QUICK, emptied
+from tests.support.clusters import QUICK, emptied, free_addresses
 from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 
@@ -171,3 +176,90 @@ def test_one_of_the_nodes_that_race_wins():
 
     simulate(program, seed=1, faults=())
     assert results == [True, False]
+
+
+TTL_READS = [
+    lambda t, view: t.sub(view).versioned("k"),
+    lambda t, view: (list(t.sub(view)), t.sub(view).versioned("k")),
+    lambda t, view: view.ttl("k"),
+    lambda t, view: view.versioned("k"),
+    lambda t, view: view.scan(versioned=True),
+    lambda t, view: view.transact(lambda inner: inner.versioned("k")),
+]
+
+
+def commits(d, view, read, change):
+    """Return whether a transaction commits if it makes a read, and somebody then makes a change."""
+    try:
+        with d.transaction() as t:
+            read(t, view)
+            t["result"] = 1
+            write_concurrently(change)
+    except TransactionConflict as error:
+        conflict = error
+    else:
+        return True
+    assert conflict.keys == (view._core.keyspace.full_key("k"),)
+    return False
+
+
+@pytest.mark.parametrize("prefix", ["a/", "b/"])
+def test_a_transaction_that_has_read_a_ttl_conflicts_with_expire(d, prefix):
+    """Whether the key gets, changes or loses its ttl, and whether it also has a lease. A transaction that has only read
+    the value doesn't conflict."""
+    view = d.sub(prefix)
+    with d.lease(ttl=600) as lease:
+        for options, new_ttl in [
+            ({}, 60),
+            ({"ttl": 60}, 120),
+            ({"ttl": 60}, None),
+            ({"lease": lease}, None),
+            ({"lease": lease, "ttl": 60}, 120),
+        ]:
+            for read in TTL_READS:
+                view.set("k", 1, **options)
+                assert commits(d, view, read, partial(d.set, "other", 1))
+                assert not commits(d, view, read, partial(view.expire, "k", new_ttl))
+            view.set("k", 1, **options)
+            assert commits(d, view, lambda t, view: t.sub(view)["k"], partial(view.expire, "k", new_ttl))
+
+
+@pytest.mark.parametrize("prefix", ["a/", "b/"])
+def test_the_renewal_of_a_lease_is_no_conflict(d, prefix):
+    """It changes the ttl of the lease's keys all the time, but not what ends them."""
+    view = d.sub(prefix)
+    with d.lease(ttl=600) as lease:
+        view.set("k", 1, lease=lease)
+        renewal = Prepared(cmd.RenewLeases([lease.id]), 16)
+        assert commits(d, view, TTL_READS[0], partial(run, copy_of(d), Waiter.write, renewal, 60))
+
+
+@pytest.mark.parametrize("copy", [True, False])
+def test_a_token_can_depend_on_the_ttl_of_a_leased_key(tmp_path, copy):
+    """It doesn't learn the number of another program's lease, and needs none."""
+    [address] = free_addresses(1)
+    with ReplicatedDict(tmp_path, address=address, options=QUICK, timeout=60) as node, node.lease(600) as lease:
+        node.set("a/k", 1, lease=lease)
+        token = node.create_token("app", write=["a/", "result"])
+        with ReplicatedDict.connect(address, token=token, copy=copy, timeout=60) as d:
+            view = d.sub("a/")
+            assert commits(d, view, TTL_READS[0], node.barrier)
+            assert not commits(d, view, TTL_READS[0], partial(node.expire, "a/k", None))
+
+
+def test_a_changed_ttl_ends_a_transaction_that_computes_its_sums(tmp_path):
+    """With a custom codec, an increment is retried in the commit. That must not go on after a conflict over a ttl."""
+    codec = SimpleNamespace(encode=pickle.dumps, decode=pickle.loads)
+    with ReplicatedDict(tmp_path, codec=codec, options=QUICK, timeout=60) as d:
+        view = d.sub("a/")
+        view["k"] = 1
+        expire = partial(view.expire, "k", 60)
+        assert not commits(d, view, lambda t, view: (t.versioned("a/k"), t.increment("n")), expire)
+
+
+def test_a_ttl_is_not_checked_below_feature_level_8(tmp_path):
+    """The transaction still commits, as it does for the members of the earlier release."""
+    with ReplicatedDict(tmp_path, options=replace(QUICK, max_feature_level=7), timeout=60) as d:
+        view = d.sub("a/")
+        view["k"] = 1
+        assert commits(d, view, TTL_READS[0], partial(view.expire, "k", 60))

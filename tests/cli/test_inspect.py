@@ -216,6 +216,10 @@ def test_a_newer_format_in_the_log_alone(killed: Path) -> None:
             cmd.TransactUnder([], [], ranges=[(KeyRange("a/", "a/1", "a/5"), 2, 7)], read_at=9),
             "transaction: no writes if 2 keys under 'a/' from 'a/1' before 'a/5' up to revision 7",
         ),
+        (
+            cmd.TransactWithExpiries([], [], ranges=[], read_at=0, expiries=[(encode_key("k"), 5, False)]),
+            "transaction: no writes if 'k' with the same ttl",
+        ),
         (cmd.Transact([], [cmd.Rewrite(encode_key("k"), encode(2))]), "transaction: rewrite 'k' = 2"),
         (
             cmd.Transact(

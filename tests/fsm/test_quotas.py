@@ -89,6 +89,7 @@ def growing_operations(random, machine):
         cmd.Expire(key, ttl), cmd.DatedExpire(key, ttl, now),
         cmd.Expiring(pick(stores), ttl, pick([None, LEASE, 9])), cmd.Fenced("c/lock", pick([1, 2]), pick(stores)),
         cmd.Transact(checks, writes), cmd.TransactUnder(checks, writes, ranges=[], read_at=0),
+        cmd.TransactWithExpiries(checks, writes, ranges=[], read_at=0, expiries=[]),
     ]  # fmt: skip
 
 

@@ -148,6 +148,19 @@ def test_ranges_are_not_checked_at_the_revision_at_which_they_were_read():
     assert perform(new_state_machine(), commit, commit) == [1, []]
 
 
+def test_only_the_expiries_of_checked_keys_count():
+    """A token's rights are checked for the keys in `checks`, so the result must reveal nothing of any other key."""
+    key = encode_key("a")
+    machine = machine_after(put("a", 0))
+
+    def commit(checks, deadline):
+        expiries = [(key, deadline, False), (b"\xc1", 1, True)]  # the second is not even a valid key
+        return cmd.TransactWithExpiries(checks, [], ranges=[], read_at=0, expiries=expiries)
+
+    commits = [commit([(key, 1)], None), commit([(key, 1)], 5), commit([], 5)]
+    assert perform(machine, *commits) == [1, [key], 1]
+
+
 def test_ranges_may_overlap():
     """A transaction commits even if its ranges together have more keys than the dict."""
     machine = machine_after(cmd.Transact([], [put(f"{number:03}", 0) for number in range(500)]))

@@ -606,7 +606,10 @@ class EffectFeed(Feed):
                 if lease not in self._leases:
                     yield self._lease_state(lease)
             wall_ms = expiry.wall_ms
-            yield fx.Row(item.key, item.value, item.revision, item.position, deadline, lease_number, None, wall_ms)
+            own_deadline = None if lease_number is None else deadline
+            yield fx.Row(
+                item.key, item.value, item.revision, item.position, deadline, lease_number, None, wall_ms, own_deadline
+            )
 
     def _events(self, watches: dict[int, bool]) -> list[Stream]:
         """Return the streams with the news for these watches. `watches` maps a watch's number to whether it is new."""
