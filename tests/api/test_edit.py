@@ -26,6 +26,7 @@ from replidict import (
     ReplidictError,
     TransactionConflict,
 )
+from replidict.errors import NoTurn
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import lock_of
 from replidict.node.serving.effect_feed import TRANSACT_LOCKS_MAX
@@ -613,7 +614,7 @@ async def test_an_edit_that_gives_up_between_the_two_locks_releases_the_first(d)
         cancelled = await queued(d, append(d, LONG, 1))
         cancelled.cancel()
         errors = await asyncio.gather(cancelled, edit_impatiently(), return_exceptions=True)
-    assert [*map(type, errors)] == [asyncio.CancelledError, LockTimeout] and not copy_of(d).locks.asked
+    assert [*map(type, errors)] == [asyncio.CancelledError, NoTurn] and not copy_of(d).locks.asked
     wait_until(lambda: not d.locks(), "the locks are released")
 
 

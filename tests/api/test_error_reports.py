@@ -8,6 +8,7 @@ import pytest
 
 from replidict import Archive, ReadTimeout
 from tests.support.clusters import in_an_outage
+from tests.support.concurrency import write_concurrently
 from tests.support.error_reports import OTHERS, error_of, leaks_of, variables_in_report
 from tests.support.internals import copy_of
 
@@ -28,7 +29,7 @@ def conflict(d, read, first_read=lambda t: t.scan("users/")):
     """Fail in a read of a transaction, because the first read has become outdated."""
     with d.transaction() as t:
         first_read(t)
-        d.update({"text": "changed", "number": 2, "users/a": 2})
+        write_concurrently(d.update, {"text": "changed", "number": 2, "users/a": 2})
         read(t)
 
 

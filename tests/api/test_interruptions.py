@@ -112,11 +112,13 @@ taken, permits = d.lock("taken"), d.semaphore("permits", 1000)
 taken.acquire()
 ours, seen = (replidict.__path__[0], threading.__file__), set()
 handlers = [compile(each, "handler", "exec") for each in handlers]
+def handle(number, frame):
+    exec(handlers[len(seen) % len(handlers)], dict(globals()))
 def trace(frame, event, _):
     where = call, frame.f_code.co_filename, frame.f_lineno
     if event == "line" and where not in seen and where[1].startswith(ours):
         seen.add(where)
-        exec(handlers[len(seen) % len(handlers)], dict(globals()))
+        handle(1, sys._getframe())
     return trace
 for call in calls:
     exec(call)

@@ -270,7 +270,7 @@ def test_workers_that_ask_again_and_again_hold_up_no_job(d: Dict) -> None:
 def test_a_job_that_could_not_be_removed_is_given_back(jobs: Queue[Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """If a job can't be removed at the end of its block, it is given back. Otherwise its worker, which still refers to
     it, could wait for a job that it holds itself."""
-    with monkeypatch.context() as patch, pytest.raises(NotCommitted), jobs.get() as job:
+    with monkeypatch.context() as patch, pytest.raises(OutcomeUnknown), jobs.get() as job:
         patch.setattr(type(job), "done", Mock(side_effect=NotCommitted("no majority")))
     with jobs.get(timeout=60) as retried:
         assert (retried.number, retried.attempts) == (job.number, 2)

@@ -20,6 +20,7 @@ from replidict import DecodingError, EncodingError, ReplicatedDict
 from replidict.local_copy.runner import ThreadRunner
 from replidict.signals import from_signal
 from tests.support.clusters import QUICK, alone
+from tests.support.concurrency import write_concurrently
 from tests.support.every_call import USES, administration, name, run_without_loop, transactions
 from tests.support.line_interrupts import PACKAGE
 from tests.support.tiers import EFFORT
@@ -220,7 +221,7 @@ def test_a_transaction_that_has_read_stale_data_does_not_run_again(d):
 
     def function(t):
         if t["key"] == 0:
-            d.submit("key", 1).result()
+            write_concurrently(d.set, "key", 1)
             signal.raise_signal(SIGNAL)
 
     with pytest.raises(TimeLimit):

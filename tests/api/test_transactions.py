@@ -689,7 +689,7 @@ def test_a_conflict_reports_writes_made_directly_to_the_dict(replidict_dict):
     assert d["p/a"] == 4
 
     # In a `with` block, the direct write clears the sub-dict that the transaction has read from.
-    with pytest.raises(TransactionConflict, match=r"read 'p/\*' .* were made once"), d.transaction() as t:
+    with pytest.raises(TransactionConflict, match=r"read 'p/\*', .* were made once"), d.transaction() as t:
         t["b"] = t["p/a"]
         write_for_body(d.sub("p/").clear)
 

@@ -75,7 +75,7 @@ KEEPING = [
     "CHANGE(OTHER)",
     "CHANGE(OTHER); CHANGE(OTHER)",
     "x.append(len(READ))",
-    "x[len(READ) - len(READ)] += 1",
+    "x[0 * len(READ)] += 1",
     "x[0], y = len(READ), READ",
     "x[:1] = READ",
     "for x[0] in READ: pass",

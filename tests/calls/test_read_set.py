@@ -47,7 +47,7 @@ def test_other_writes_do_not_make_a_transaction_check_its_reads_again(replidict_
     ):
         for number in range(COUNT):
             read(d, t, number)
-            d["visits"] = number
+            write_concurrently(d.set, "visits", number)
         t["result"] = 1
     assert find.call_count + has_summary.call_count < 8 * COUNT
 
@@ -65,7 +65,7 @@ def test_nor_do_they_for_the_copied_keys_of_a_partial_copy(tmp_path, read):
     ):
         for number in range(COUNT // 2):
             read(t, f"a/{number}/")
-            d["a/visits"] = number
+            write_concurrently(d.set, "a/visits", number)
     assert find.call_count + has_summary.call_count < 8 * COUNT
 
 
@@ -136,10 +136,10 @@ def test_all_reads_are_from_one_state(tmp_path, history):
                 for what in rng.choices([*keys, *sorted(prefixes)] if run % 2 else keys, k=60):
                     seen.append((what, t.scan(what) if what in prefixes else t.get(what)))
                     if len(seen) > 35 and rng.random() < 0.3:
-                        d.update(dict.fromkeys(rng.sample(keys, 2), rng.random()))
-                        states.append(d.snapshot())
-                        d.pop(rng.choice(keys), None)
-                        states.append(d.snapshot())
+                        write_concurrently(d.update, dict.fromkeys(rng.sample(keys, 2), rng.random()))
+                        states.append(write_concurrently(d.snapshot))
+                        write_concurrently(d.pop, rng.choice(keys), None)
+                        states.append(write_concurrently(d.snapshot))
                 t["run"] = run
             # Find the states that agree with all reads. If the transaction has committed, the latest state must be
             # among them.

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from replidict.errors import NotCommitted, OutcomeUnknown, StorageError
+from replidict.errors import NotCommitted, OutcomeUnknown, ReadTimeout, StorageError
 from replidict.fsm import commands as cmd
 from replidict.local_copy import calls
 from replidict.local_copy.waiting import ThreadWaiter, acting_for
@@ -103,6 +103,6 @@ def test_a_linearizable_read_waits_behind_an_abandoned_write(is_query):
     (empty_write,) = copy.proposals.submit.call_args.args
     empty_write.error = NotCommitted("no leader")
     empty_write.done()
-    with pytest.raises(NotCommitted):
+    with pytest.raises(ReadTimeout, match="no leader"):
         steps.send(True)
     assert copy.proposals.settled is None and not copy.reads.submit.called

@@ -197,10 +197,13 @@ def test_a_scrape_or_a_write_does_not_fall_back(tmp_path):
 
 @pytest.mark.usefixtures("long_leader_wait")
 def test_a_transaction_waits_for_its_own_timeout(tmp_path, stopped):
-    """Without a leader, a transaction's first read waits for the transaction's timeout, not the dict's longer one. It
-    then reads the local copy, but can't commit.
+    """Without a leader, a transaction's first read waits for the transaction's timeout, not the dict's longer one. If
+    it is not linearizable, it then reads the local copy, but can't commit.
     """
-    with open_member(tmp_path, stopped, 0, options=QUICK, timeout=3600) as d, d.transaction(timeout=0.01) as t:
+    with (
+        open_member(tmp_path, stopped, 0, options=QUICK, timeout=3600) as d,
+        d.transaction(linearizable=False, timeout=0.01) as t,
+    ):
         assert t["a"] == 1
     with open_member(tmp_path, stopped, 0, options=QUICK, timeout=3600) as d, pytest.raises(NotCommitted):
         d.transact(lambda t: t.increment("a"), timeout=0.01)

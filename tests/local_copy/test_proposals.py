@@ -18,10 +18,10 @@ from replidict.errors import (
     DictFull,
     DiskFull,
     EncodingError,
-    LeaseLost,
     NotCommitted,
     OutcomeUnknown,
     QuotaFull,
+    RefusedForLease,
     ReplidictError,
     StorageError,
     ValueTooLarge,
@@ -917,12 +917,17 @@ def test_a_refused_operation_fails_alone(p: Process) -> None:
     """If one operation is refused, here for an unknown lease, the other writes of its batch still get their results."""
     writes = [p.count(), p.submit(cmd.Expiring(put("k", 1), None, lease=7)), p.count()]
     p.settle()
-    assert outcomes(*writes) == [1, LeaseLost, 2]
+    assert outcomes(*writes) == [1, RefusedForLease, 2]
 
 
 @pytest.mark.parametrize(
     ("name", "kind"),
-    [("DictFull", DictFull), ("QuotaFull", QuotaFull), ("LeaseLost", LeaseLost), ("OfALaterRelease", ReplidictError)],
+    [
+        ("DictFull", DictFull),
+        ("QuotaFull", QuotaFull),
+        ("LeaseLost", RefusedForLease),
+        ("OfALaterRelease", ReplidictError),
+    ],
 )
 def test_a_refusal_keeps_its_type_and_its_reason(name: str, kind: type[ReplidictError]) -> None:
     """`refusal_in` turns "Type: reason" into that exception. An unknown type becomes a plain `ReplidictError`."""
