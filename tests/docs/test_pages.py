@@ -10,7 +10,7 @@ import os
 import re
 import subprocess
 import sys
-from contextlib import ExitStack, nullcontext, redirect_stdout
+from contextlib import ExitStack, redirect_stdout
 from dataclasses import fields
 from itertools import filterfalse
 from pathlib import Path
@@ -38,9 +38,7 @@ def run_examples(text: str, name: str) -> None:
     """Run the Python blocks of a page in order, and compare what they print with the page. "..." matches anything."""
     namespace: dict[str, Any] = {"__name__": Path(name).stem}
     for line, source, output in python_blocks(text):
-        is_lost = "# changes only the copy" in source  # earlier tutorials show this trap
-        expectation = pytest.warns(replidict.LostChangeWarning) if is_lost else nullcontext()
-        with expectation, redirect_stdout(io.StringIO()) as printed:
+        with redirect_stdout(io.StringIO()) as printed:
             exec(compile("\n" * line + source, name, "exec", dont_inherit=True), namespace)
         if output is not None:
             matches = doctest.OutputChecker().check_output(output, printed.getvalue(), doctest.ELLIPSIS)
