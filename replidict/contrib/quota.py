@@ -10,8 +10,7 @@ from weakref import WeakValueDictionary
 
 from replidict import NotCommitted, OutcomeUnknown, Quota, ReplicatedDict
 from replidict.api.for_adapters import full_prefix, printable, warn_of_quota_size
-from replidict.contrib.entries import before_a_write
-from replidict.errors import MissingRight
+from replidict.errors import MissingRight, before_writing
 
 logger = logging.getLogger(__name__)
 
@@ -29,7 +28,7 @@ def ensure_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, *, re
     """
     if (id(d), prefix, max_bytes) in _ensured:
         return
-    with before_a_write():
+    with before_writing():
         current_quota = next((each for each in d.quotas() if each.prefix == prefix), None)
     if current_quota is None or (replace and not _evicts_at(current_quota, max_bytes)):
         _set_quota(d, prefix, max_bytes, current_quota)
