@@ -244,7 +244,7 @@ def test_a_transaction_that_has_written_nothing_does_not_end_the_wait(tmp_path, 
     monkeypatch.setattr("replidict.local_copy.dict_copy.LEADER_WAIT_ELECTIONS", 0)
     peers = free_addresses(3)
     with ReplicatedDict(tmp_path, address=peers[0], peers=peers) as d:
-        with d.transaction(timeout=3000):
+        with d.transaction(linearizable=False, timeout=3000):
             wait_until(lambda: node_of(d).needs_leader, "the transaction may write")
         wait_until(lambda: not node_of(d).needs_leader, "no write is pending")
 
