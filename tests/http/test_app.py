@@ -514,8 +514,8 @@ def test_every_error_has_its_answer() -> None:
         "ReadTimeout": "read-timeout", "ClosedError": "closed", "StorageError": "storage",
         "EncodingError": "bad-argument", "DecodingError": "undecodable", "SecurityError": "internal",
         "ReplidictError": "internal", "TransactionConflict": "transaction-conflict",
-        "HistoryLost": "history-lost", "LeaseLost": "not-committed", "LockLost": "not-committed",
-        "LockTimeout": "internal",  # no HTTP request waits for a lock
+        "HistoryLost": "history-lost", "LostChangeWarning": "internal",
+        "LockTimeout": "internal", "LeaseLost": "internal", "LockLost": "internal",  # no HTTP request takes a lock
         "InUseError": "storage",
     }  # fmt: skip
     public = vars(replidict).values()
