@@ -27,8 +27,8 @@ from replidict import (
     ClosedError,
     EncodingError,
     HistoryLost,
+    LeaseLost,
     LockLost,
-    NotCommitted,
     Options,
     ReplicatedDict,
     ReplidictError,
@@ -163,7 +163,7 @@ def test_a_child_inherits_no_lock_lease_or_watch(tmp_path: Path) -> None:
         def use() -> object:
             with pytest.raises(LockLost):
                 held.check()
-            with pytest.raises(NotCommitted):
+            with pytest.raises(LeaseLost):
                 lease.check()
             with pytest.raises(ClosedError):
                 watch.next(1.0)
