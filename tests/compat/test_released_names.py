@@ -33,6 +33,8 @@ EXPLAINED = {
     r"replidict\.errors\.(brief|counted|from_signal|ignoring|noun_for|printable|reraise_signal)\b": (
         "internal helpers, which no page has named"
     ),
+    r"^default .*\.transaction linearizable=False$": "a listed break: a block begins from an up-to-date copy",
+    r"\.(LeaseLost|LockLost) < NotCommitted$": "a listed break: they are a NotCommitted only if they refuse a write",
 }
 """Patterns for the recorded lines that no longer hold, and why that breaks no program or is a listed break."""
 
