@@ -316,7 +316,7 @@ async def test_the_reads_of_a_coroutine_are_checked(d):
         for read in [*reads, partial(view.read, len, view), partial(view.read, view.scan)]:
             async with a.transaction() as t:
                 await read()
-                t["count"] = t.get("count", 0) + 1
+                t["result"] = 0
             with pytest.raises(TransactionConflict):
                 await write_after(a, read, f"{prefix}k")
         for read in reads:
@@ -346,6 +346,7 @@ def test_a_read_returns_the_current_value(d):
         assert seen == [2, 3]
 
 
+@pytest.mark.needs_copy("a read of an uncopied key is checked at the end", part_will_do=True)
 def test_a_body_that_only_reads_may_outlast_a_change(d):
     """As with its own reads, a transaction without writes doesn't conflict with a write after its last read."""
     d["a/k"] = 1

@@ -834,6 +834,7 @@ def test_a_transaction_sees_a_write_that_has_completed_on_another_node():
 def test_a_transaction_does_not_overtake_a_submitted_write(any_dict):
     """The writes of one thread are applied in order, even with `linearizable=False`."""
     d = any_dict
+    assert d.wait_ready()
     removals = REMOVALS | {"local block": partial(remove_in_block, linearizable=False)}
     if not copy_of(d).copies("key"):
         del removals["async block"]  # it can't read through the node
@@ -843,6 +844,7 @@ def test_a_transaction_does_not_overtake_a_submitted_write(any_dict):
         assert "key" not in d
 
 
+@pytest.mark.needs_copy("it reads while the dict stands still", part_will_do=True)
 def test_a_transaction_does_not_wait_for_the_writes_of_other_threads(d):
     """A block with `linearizable=False` reads the local copy, whatever other threads have submitted."""
     d.submit("key", 0).result()
