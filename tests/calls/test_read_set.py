@@ -18,7 +18,7 @@ from replidict.fsm.key_map import Hiding, KeyMap
 from replidict.local_copy.key_ranges import TRIES
 from replidict.local_copy.watch_history import MIRRORED_ENTRIES
 from tests.support.clusters import QUICK, alone, cluster, emptied, opener_for, standing_still, wait_until
-from tests.support.concurrency import write_concurrently
+from tests.support.concurrency import write_concurrently, write_for_body
 from tests.support.internals import copy_of
 
 COUNT = 200
@@ -47,7 +47,7 @@ def test_other_writes_do_not_make_a_transaction_check_its_reads_again(replidict_
     ):
         for number in range(COUNT):
             read(d, t, number)
-            d["visits"] = number
+            write_concurrently(d.set, "visits", number)
         t["result"] = 1
     assert find.call_count + has_summary.call_count < 8 * COUNT
 
@@ -65,7 +65,7 @@ def test_nor_do_they_for_the_copied_keys_of_a_partial_copy(tmp_path, read):
     ):
         for number in range(COUNT // 2):
             read(t, f"a/{number}/")
-            d["a/visits"] = number
+            write_concurrently(d.set, "a/visits", number)
     assert find.call_count + has_summary.call_count < 8 * COUNT
 
 
@@ -76,7 +76,7 @@ def test_a_transaction_that_only_reads_outlives_changes_to_what_it_has_read(dict
     d.update({"a": 1, "b": 2, "c": 3, 4: 4, "e/1": 5})
     with d.transaction() as t:
         assert t["a"] == 1
-        d["a"] = 0
+        write_concurrently(d.set, "a", 0)
         assert (t["b"], t["c"], t[4], t["a"]) == (2, 3, 4, 1)
         if copy_of(d).prefixes is None:  # only a full copy knows which keys were removed
             assert "absent" not in t and t.scan("e/") == [("e/1", 5)]
@@ -136,10 +136,10 @@ def test_all_reads_are_from_one_state(tmp_path, history):
                 for what in rng.choices([*keys, *sorted(prefixes)] if run % 2 else keys, k=60):
                     seen.append((what, t.scan(what) if what in prefixes else t.get(what)))
                     if len(seen) > 35 and rng.random() < 0.3:
-                        d.update(dict.fromkeys(rng.sample(keys, 2), rng.random()))
-                        states.append(d.snapshot())
-                        d.pop(rng.choice(keys), None)
-                        states.append(d.snapshot())
+                        write_concurrently(d.update, dict.fromkeys(rng.sample(keys, 2), rng.random()))
+                        states.append(write_concurrently(d.snapshot))
+                        write_concurrently(d.pop, rng.choice(keys), None)
+                        states.append(write_concurrently(d.snapshot))
                 t["run"] = run
             # Find the states that agree with all reads. If the transaction has committed, the latest state must be
             # among them.
@@ -259,7 +259,7 @@ def test_a_write_that_changes_nothing_is_not_blamed_for_a_conflict(dict_of_modul
 
     def body(t, write):
         t["b"] = t["a"], t.get("absent")
-        write(d)
+        write_for_body(write, d)
         if t["a"] < 2:
             write_concurrently(d.increment, "a")
 

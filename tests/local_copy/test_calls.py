@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from replidict.errors import NotCommitted, OutcomeUnknown, StorageError
+from replidict.errors import NotCommitted, OutcomeUnknown, ReadTimeout, StorageError
 from replidict.fsm import commands as cmd
 from replidict.local_copy import calls
 from replidict.local_copy.waiting import ThreadWaiter, acting_for
@@ -94,13 +94,15 @@ def test_all_parts_of_a_write_for_a_token_are_checked_against_it():
 @pytest.mark.parametrize("is_query", [False, True])
 def test_a_linearizable_read_waits_behind_an_abandoned_write(is_query):
     """That holds for a partial copy's queries too. If the outcome stays open, the read fails."""
-    copy = leader({"clock.return_value": 0.0, "proposals.doubt": object(), "unconfirmed_reads": None})
+    copy = leader(
+        {"clock.return_value": 0.0, "proposals.doubt": object(), "needs_confirmation": False, "stale_reads": None}
+    )
     waiter = ThreadWaiter(copy)
     steps = waiter.ask(Find([]), 1.0, linearizable=True) if is_query else waiter.read_barrier(1.0)
     next(steps)
     (empty_write,) = copy.proposals.submit.call_args.args
     empty_write.error = NotCommitted("no leader")
     empty_write.done()
-    with pytest.raises(NotCommitted):
+    with pytest.raises(ReadTimeout, match="no leader"):
         steps.send(True)
     assert copy.proposals.settled is None and not copy.reads.submit.called
