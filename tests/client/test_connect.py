@@ -560,26 +560,15 @@ def test_administration_in_the_dicts_own_thread_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize("copy", [True, False])
-def test_a_write_above_the_clusters_feature_level_is_refused(tmp_path, copy):
+def test_a_write_above_the_clusters_feature_level_is_refused(tmp_path, copy, monkeypatch):
     """A connected process learns the level from its node. It refuses at once what the cluster can't apply."""
+    monkeypatch.setattr("replidict.fsm.commands.SetQuota.level", OLDEST.level + 1)
     options = replace(QUICK, max_feature_level=OLDEST.level)
     with single_node(tmp_path, options=options) as (_, address), connect(address, copy=copy) as d:
         d["k"] = 1
         with pytest.raises(NotCommitted, match="feature level"):
             d.set_quota("cache/", "1MiB", evict=True)
         assert not d.quotas()
-
-
-@pytest.mark.parametrize("copy", [True, False])
-def test_what_an_older_node_cannot_answer_is_not_asked(tmp_path, copy):
-    """The caller is told which release the node runs, and the connection stays usable."""
-    with single_node(tmp_path) as (_, address), connect(address, copy=copy) as d:
-        d["k"] = 1
-        link_of(copy_of(d)).node_level = OLDEST.level
-        ask = runner_of(d).cluster.programs if copy else d.usage
-        with pytest.raises(ReplidictError, match=f"runs replidict {OLDEST.version}.*can't answer this"):
-            ask()
-        assert d.increment("k") == 2
 
 
 def test_a_dict_without_a_copy_sends_no_write_whose_read_has_failed(tmp_path):

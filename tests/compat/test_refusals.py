@@ -1,8 +1,10 @@
 """A node, program or command from before 1.3.3 is refused. Both sides say why, and the cluster goes on."""
 
 import re
+import shutil
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 
@@ -120,6 +122,31 @@ def test_an_old_node_is_refused(tmp_path, release):
         assert node.snapshot() == {}
     finally:
         node.kill()
+
+
+@pytest.mark.parametrize("origin", ["restore", "copy"])
+def test_an_old_node_that_may_have_the_same_dict_is_not_taken_for_silence(tmp_path, origin):
+    """A restored node, or a copy of a directory at a new address, doesn't open beside it. It opens once that node has
+    stopped."""
+    old_address, address = addresses = own_addresses(2)
+    old = Process(tmp_path / "old", old_address)
+    old.tree = sources("1.3.2")
+    old.discover([old_address], voter_count=1)
+    open_new = partial(ReplicatedDict, tmp_path / "new", address=address, discover=addresses, voter_count=1, timeout=60)
+    try:
+        old.start().do("set", "k", 1)
+        old.close()
+        if origin == "copy":
+            shutil.copytree(old.path, tmp_path / "new")
+        else:
+            ReplicatedDict.restore(old.path, tmp_path / "new", address=address)
+        old.start()
+        with pytest.raises(StorageError, match=f"was not opened.*{refusal_of('1.3.2')}"):
+            open_new()
+    finally:
+        old.kill()
+    with open_new() as d:
+        assert d["k"] == 1
 
 
 @SHARES

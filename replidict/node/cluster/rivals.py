@@ -19,12 +19,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 
 from replidict.client.rpc import Client
-from replidict.errors import RemovedError, ReplidictError
+from replidict.errors import RemovedError, ReplidictError, StorageError, WrongRelease
 from replidict.messages.client_messages import GetStatusRequest
 from replidict.node.raft_node import RaftNode
 from replidict.node.relays.discover_source import Source, resolve
@@ -98,15 +97,18 @@ class RivalCheck:
         return {address: status for address, status in answers.items() if status and keep(status)}
 
     def _ask(self, address: str) -> Status | None:
-        """Return the status of the node at this address, if it has this dict in another cluster."""
-        with (
-            suppress(ReplidictError, ValueError),
-            Client(address, security=self._security, timeout=self._wait, any_name=True) as client,
-        ):
-            if (client.node_id, client.node_address) == self._id_and_address:
-                self._is_listed = True  # under another name
-            elif client.lineage.origin == self._origin:
-                return client.request(GetStatusRequest).status
+        """Return the status of the node at this address, if it has this dict in another cluster. Raises
+        `StorageError` if that node's release is too old to be asked."""
+        try:
+            with Client(address, security=self._security, timeout=self._wait, any_name=True) as client:
+                if (client.node_id, client.node_address) == self._id_and_address:
+                    self._is_listed = True  # under another name
+                elif client.lineage.origin == self._origin:
+                    return client.request(GetStatusRequest).status
+        except WrongRelease as error:
+            raise StorageError(f"{self._path} was not opened, because its dict may still be running. {error}") from None
+        except (ReplidictError, ValueError):
+            pass  # silence is no objection
         return None
 
     def _is_rival(self, status: Status) -> bool:
