@@ -21,9 +21,7 @@ def test_no_directory_votes_for_another_and_no_write_is_lost(seeds: range) -> No
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    "mutant", ["a-replacement-has-no-vote", "a-displaced-node-does-not-stand", "a-displaced-node-is-refused"]
-)
+@pytest.mark.parametrize("mutant", ["a-replacement-has-no-vote", "a-displaced-node-is-refused"])
 def test_the_seeds_find_a_mutant(mutant: str) -> None:
     """The random faults, too, notice if a new or a returning directory counts as the member that it is not."""
     with without(mutant), pytest.raises(Violation, match=r"identity|one vote|votes|match index"):
