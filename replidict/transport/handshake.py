@@ -662,8 +662,8 @@ class WireSession:
                          "recovered. To bring that node back, empty its directory")  # fmt: skip
         if hello.cluster_id != me.cluster_id:
             self._refuse("cluster", f"{peer_name} belongs to another cluster than {me.address or 'this client'}: check "
-                         "that both have the same addresses in address= and peers=, spelled the same way. To enter a "
-                         "running cluster, use join=")  # fmt: skip
+                         "the addresses. If they are right, keep the cluster that has your data, and start the nodes "
+                         "of the other one with empty directories")  # fmt: skip
 
     def _check_client_connection(self, hello: Hello) -> None:
         if self._called is None and hello.node_id:

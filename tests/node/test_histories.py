@@ -93,6 +93,33 @@ def site(tmp_path: Path) -> Iterator[Site]:
     site.stop("".join(site.nodes))
 
 
+def test_a_majority_that_returns_after_a_restore_is_reported(site: Site) -> None:
+    """The restored node could not see the old cluster, so both accept writes. All three nodes report that, until the
+    old ones get empty directories."""
+    site.run("abc", "value")
+    site.set_aside("a")
+    ReplicatedDict.restore(site.path("a-old"), site.path("a"), address=site.addresses["a"])
+    site.start("abc")
+    wait_until(lambda: all(d.status().other_cluster for d in site.nodes.values()), "all report the other cluster", 60)
+    site.stop("bc")
+    site.set_aside("bc")
+    site.start("bc")
+    site.survives_with("value")
+
+
+def test_an_old_directory_that_returns_after_a_recovery_stops(site: Site) -> None:
+    """It does so although a member of the new cluster had its address meanwhile."""
+    site.run("abc", "value")
+    site.start("a")
+    site.recover_from("a")
+    site.survives_with("value")
+    site.stop("".join(site.nodes))
+    site.set_aside("b", "new")
+    site.path("b-kept").rename(site.path("b"))
+    site.start("acb")
+    wait_until(lambda: site.nodes["b"].status().role == "removed", "the old directory has stopped", 60)
+
+
 def write_beside_the_data(site: Site) -> None:
     """Before 2.0, write "first" on three founders, and "second" on two of them without their volumes. Then upgrade
     and start all three."""

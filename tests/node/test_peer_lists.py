@@ -86,6 +86,17 @@ def test_a_promise_ends_the_pause_between_two_rounds(start: Start, monkeypatch) 
     assert early.wait_ready(60)
 
 
+def test_one_node_with_an_archive_that_has_data_prevents_a_new_cluster(start: Start, tmp_path: Path) -> None:
+    """It doesn't agree when another node, which has no archive, proposes the cluster."""
+    with ReplicatedDict[Any, Any](tmp_path / "lost", archive=tmp_path / "archive") as lost:
+        lost["key"] = "value"
+    with_archive, other = addresses = free_addresses(2)
+    start(with_archive, peers=addresses, archive=tmp_path / "archive")
+    d = start(other, peers=addresses)
+    wait_until(lambda: d.status().cluster_id or f"{with_archive} to agree" in d.status().waiting_for, "it has proposed")
+    assert not d.status().cluster_id
+
+
 def test_an_archive_with_data_prevents_a_new_cluster(start: Start, tmp_path: Path) -> None:
     """If all disks are lost, the nodes advise a restore, instead of beginning with an empty dict."""
     with ReplicatedDict[Any, Any](tmp_path / "lost", archive=tmp_path / "archive") as lost:
@@ -186,6 +197,13 @@ def test_a_secret_on_one_node_only(start: Start) -> None:
     nodes = [start(addresses[0], peers=addresses, secret=SECRET), start(addresses[1], peers=addresses)]
     for d in nodes:
         assert_fails_with(d, "the same tls= or secret=")
+
+
+def test_a_read_replica_is_told_how_to_use_peers(tmp_path: Path) -> None:
+    """`voter=False` is refused beside `peers=`, and the error names the call that makes a read replica."""
+    own, _ = addresses = free_addresses(2)
+    with pytest.raises(ValueError, match=r"leave voter= out.*add_peer\(address, voter=False\)"):
+        ReplicatedDict(tmp_path, address=own, peers=addresses, voter=False)
 
 
 def test_two_spellings_of_an_address(start: Start) -> None:

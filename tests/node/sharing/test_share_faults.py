@@ -33,7 +33,7 @@ from replidict.storage import disk_space
 from replidict.storage.directory_lock import is_locked
 from replidict.transport import unix
 from replidict.transport.framing import frame
-from replidict.version import LEVEL
+from replidict.version import LEVEL, OLDEST
 from tests.support.clusters import (
     QUICK,
     Dict,
@@ -102,16 +102,6 @@ def test_a_suspended_process_takes_no_memory(tmp_path: Path, monkeypatch: pytest
         for number in range(3_000):
             host["k"] = number
         assert 10_000 < process.connection.queued < 25_000
-
-
-@pytest.mark.parametrize("release", ["0.3.0", "0.4.0", "0.4.1"])
-def test_a_program_of_an_earlier_release(tmp_path: Path, release: str) -> None:
-    """Once all members run this release, a program of an earlier one is refused, because it would misread the log."""
-    with open_attachable(tmp_path / "d") as host:
-        wait_until(lambda: node_of(host).machine.level == LEVEL, "the level has risen")
-        with unix.call(tmp_path / "d") as old:
-            reply = unix.ask(old, msg.encode(msg.Attach(msg.VERSION, release, os.getpid())), 60)
-    assert f"release {release}".encode() in reply and b"upgrade it" in reply
 
 
 @pytest.fixture
@@ -211,6 +201,16 @@ def test_nobody_runs_the_node(tmp_path: Path) -> None:
                 d["a"] = 2
             with pytest.raises(ReadTimeout, match="a process on this machine runs the node"):
                 d.get("a", linearizable=True)
+
+
+def test_a_program_of_an_earlier_release(tmp_path: Path) -> None:
+    """Once the level has risen, a program of the previous release is refused, because it would misread the log."""
+    with open_attachable(tmp_path / "d") as host:
+        wait_until(lambda: node_of(host).machine.level == LEVEL, "the level has risen")
+        with unix.call(tmp_path / "d") as old:
+            attach = msg.Attach(msg.VERSION, OLDEST.version, os.getpid(), level=OLDEST.level)
+            reply = unix.ask(old, msg.encode(attach), 60)
+    assert f"release {OLDEST.version}".encode() in reply and b"upgrade it" in reply
 
 
 def test_a_node_without_a_leader_after_a_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
