@@ -6,9 +6,10 @@ import asyncio
 import gc
 import operator
 import signal
+import sys
 import weakref
 from collections import ChainMap
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 
 import pytest
@@ -226,6 +227,65 @@ def test_a_block_may_be_wrapped(d):
     with pytest.raises(RuntimeError), atomic():
         d["k"] = 1
     d["k"] = 2
+
+
+def test_the_consumer_of_a_generator_is_no_part_of_its_body(d):
+    """A generator may yield from a block. Only its own calls count, in whichever order such blocks end."""
+
+    @contextmanager
+    def atomic():
+        with d.transaction() as t:
+            yield t
+
+    def keys(transaction):
+        with transaction() as t:
+            for key in list(t.sub("a/")):
+                with pytest.raises(RuntimeError):
+                    d["own"] = 1
+                yield key
+
+    d.update({"a/1": 1, "a/2": 2})
+    for transaction in (d.transaction, atomic):
+        for key in keys(transaction):
+            d["last"] = key, d.get("last")
+        first, second = keys(transaction), keys(transaction)
+        assert next(first) == next(second)
+        first.close()
+        second.close()
+        with d.edit("list", default=[]) as items:
+            items.append(1)
+        with pytest.raises(RuntimeError), d.transaction():
+            for key in keys(transaction):
+                d["last"] = key
+    assert d["list"] == [1, 1] and "own" not in d
+
+
+@in_a_loop
+async def test_a_task_may_abandon_a_generator_in_its_block(d):
+    """Another task closes such a generator, later. Its body must not stay with the task that has consumed it."""
+    a = d.aio
+
+    @asynccontextmanager
+    async def atomic():
+        async with a.transaction(linearizable=False) as t:
+            yield t
+
+    async def numbers():
+        async with atomic():
+            yield 1
+
+    async for number in numbers():
+        await a.set("during", number)
+        break
+    await a.set("after", 1)
+    for _ in range(sys.getrecursionlimit()):
+        generator = numbers()
+        await anext(generator)
+        await asyncio.ensure_future(generator.aclose())
+    await a.set("after", 2)
+    with pytest.raises(RuntimeError):
+        async with atomic():
+            await a.set("after", 3)
 
 
 READS = {
