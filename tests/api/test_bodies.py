@@ -16,8 +16,8 @@ import pytest
 
 from replidict import ReplicatedDict, TransactionConflict
 from tests.support.aio import in_a_loop
-from tests.support.clusters import QUICK, emptied
-from tests.support.concurrency import in_threads, write_concurrently
+from tests.support.clusters import QUICK, alone, emptied
+from tests.support.concurrency import in_child, in_threads, write_concurrently
 from tests.support.internals import copy_of
 
 PREFIXES = ["a/", "b/"]
@@ -136,6 +136,12 @@ def test_locks_leases_other_threads_and_other_dicts_are_allowed(d, tmp_path):
             with pytest.raises(RuntimeError), other.transaction():
                 d["mine"] = 2
         assert d == {"theirs": 1, "mine": 1} and other == {"k": 1}
+
+
+def test_a_forked_child_is_no_part_of_the_body(tmp_path):
+    """A pool of processes forks when it is first used, which may be in a body that its workers then never leave."""
+    with alone(tmp_path, "connected") as d, d.transaction():
+        assert in_child(lambda: d.setdefault("child", 1)) == "1"
 
 
 class Upload:
