@@ -294,6 +294,11 @@ async def test_a_task_may_abandon_a_generator_in_its_block(d):
             await a.set("after", 3)
 
 
+def read_in_a_failing_transaction(view):
+    with pytest.raises(ZeroDivisionError):
+        view.transact(lambda t: t["k"] / 0)
+
+
 READS = {
     "lookup": lambda view: view["k"],
     "get": lambda view: view.get("k"),
@@ -313,6 +318,7 @@ READS = {
     "versioned scan": lambda view: view.scan(versioned=True),
     "consistent view": lambda view: view.with_consistency(linearizable=True)["k"],
     "another transaction": lambda view: view.transact(lambda t: t["k"]),
+    "another transaction that fails": read_in_a_failing_transaction,
     "count in another transaction": lambda view: view.transact(len),
 }
 
