@@ -68,6 +68,25 @@ def test_a_write_through_the_dict_is_refused(d):
     assert d.revision == revision and d.ttl("a/k") is None and not copy_of(d).read_observers
 
 
+def test_the_line_to_write_instead_changes_the_same_keys(d):
+    """It fits the dict or sub-dict on which the transaction has begun, and never removes more than the call would."""
+    users = d.sub("users/")
+    users["ann"] = 1
+    for begun_on, write, advice in [
+        (d, users.clear, "`t.sub('users/').clear()`"),
+        (d, d.popitem, "`t.popitem()`|`t['users/ann'] = value`"),
+        (users, users.clear, "`t.clear()`"),
+        (users, users.sub("old/").clear, "`t.sub('old/').clear()`"),
+        (users, partial(users.set, "ann", 2), "`t['ann'] = value`"),
+        (users, partial(d.submit, "users/ann", 2), "`t['ann'] = value`"),
+        (users, partial(d.set, 7, 2), "whole dict"),
+        (users, d.clear, "whole dict"),
+    ]:
+        with pytest.raises(RuntimeError) as refusal, begun_on.transaction():
+            write()
+        assert any(each in str(refusal.value) for each in advice.split("|"))
+
+
 def test_other_calls_that_could_not_be_undone_are_refused(d):
     """That goes for queues, streams, registrations and another transaction, too."""
     jobs = d.queue("jobs/")
