@@ -442,7 +442,7 @@ def test_a_body_that_only_reads_may_outlast_a_change(d):
     """As with its own reads, a transaction without writes doesn't conflict with a write after its last read."""
     d["a/k"] = 1
     with d.transaction():
-        assert d["a/k"] == len(d.sub("a/")) == 1
+        assert d["a/k"] == len(d.sub("a/")) == d.transact(lambda t: t["a/k"]) == 1
         write_concurrently(d.set, "a/k", 2)
 
 
