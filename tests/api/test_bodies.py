@@ -6,17 +6,18 @@ import asyncio
 import gc
 import operator
 import signal
+import sys
 import weakref
 from collections import ChainMap
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 
 import pytest
 
 from replidict import ReplicatedDict, TransactionConflict
 from tests.support.aio import in_a_loop
-from tests.support.clusters import QUICK, emptied
-from tests.support.concurrency import in_threads, write_concurrently
+from tests.support.clusters import QUICK, alone, emptied
+from tests.support.concurrency import in_child, in_threads, write_concurrently
 from tests.support.internals import copy_of
 
 PREFIXES = ["a/", "b/"]
@@ -65,6 +66,25 @@ def test_a_write_through_the_dict_is_refused(d):
                     view.transact(lambda t, write, view: write(view), write, view)
     d.barrier()
     assert d.revision == revision and d.ttl("a/k") is None and not copy_of(d).read_observers
+
+
+def test_the_line_to_write_instead_changes_the_same_keys(d):
+    """It fits the dict or sub-dict on which the transaction has begun, and never removes more than the call would."""
+    users = d.sub("users/")
+    users["ann"] = 1
+    for begun_on, write, advice in [
+        (d, users.clear, "`t.sub('users/').clear()`"),
+        (d, d.popitem, "`t.popitem()`|`t['users/ann'] = value`"),
+        (users, users.clear, "`t.clear()`"),
+        (users, users.sub("old/").clear, "`t.sub('old/').clear()`"),
+        (users, partial(users.set, "ann", 2), "`t['ann'] = value`"),
+        (users, partial(d.submit, "users/ann", 2), "`t['ann'] = value`"),
+        (users, partial(d.set, 7, 2), "whole dict"),
+        (users, d.clear, "whole dict"),
+    ]:
+        with pytest.raises(RuntimeError) as refusal, begun_on.transaction():
+            write()
+        assert any(each in str(refusal.value) for each in advice.split("|"))
 
 
 def test_other_calls_that_could_not_be_undone_are_refused(d):
@@ -135,6 +155,12 @@ def test_locks_leases_other_threads_and_other_dicts_are_allowed(d, tmp_path):
             with pytest.raises(RuntimeError), other.transaction():
                 d["mine"] = 2
         assert d == {"theirs": 1, "mine": 1} and other == {"k": 1}
+
+
+def test_a_forked_child_is_no_part_of_the_body(tmp_path):
+    """A pool of processes forks when it is first used, which may be in a body that its workers then never leave."""
+    with alone(tmp_path, "connected") as d, d.transaction():
+        assert in_child(lambda: d.setdefault("child", 1)) == "1"
 
 
 class Upload:
@@ -228,6 +254,70 @@ def test_a_block_may_be_wrapped(d):
     d["k"] = 2
 
 
+def test_the_consumer_of_a_generator_is_no_part_of_its_body(d):
+    """A generator may yield from a block. Only its own calls count, in whichever order such blocks end."""
+
+    @contextmanager
+    def atomic():
+        with d.transaction() as t:
+            yield t
+
+    def keys(transaction):
+        with transaction() as t:
+            for key in list(t.sub("a/")):
+                with pytest.raises(RuntimeError):
+                    d["own"] = 1
+                yield key
+
+    d.update({"a/1": 1, "a/2": 2})
+    for transaction in (d.transaction, atomic):
+        for key in keys(transaction):
+            d["last"] = key, d.get("last")
+        first, second = keys(transaction), keys(transaction)
+        assert next(first) == next(second)
+        first.close()
+        second.close()
+        with d.edit("list", default=[]) as items:
+            items.append(1)
+        with pytest.raises(RuntimeError), d.transaction():
+            for key in keys(transaction):
+                d["last"] = key
+    assert d["list"] == [1, 1] and "own" not in d
+
+
+@in_a_loop
+async def test_a_task_may_abandon_a_generator_in_its_block(d):
+    """Another task closes such a generator, later. Its body must not stay with the task that has consumed it."""
+    a = d.aio
+
+    @asynccontextmanager
+    async def atomic():
+        async with a.transaction(linearizable=False) as t:
+            yield t
+
+    async def numbers():
+        async with atomic():
+            yield 1
+
+    async for number in numbers():
+        await a.set("during", number)
+        break
+    await a.set("after", 1)
+    for _ in range(sys.getrecursionlimit()):
+        generator = numbers()
+        await anext(generator)
+        await asyncio.ensure_future(generator.aclose())
+    await a.set("after", 2)
+    with pytest.raises(RuntimeError):
+        async with atomic():
+            await a.set("after", 3)
+
+
+def read_in_a_failing_transaction(view):
+    with pytest.raises(ZeroDivisionError):
+        view.transact(lambda t: t["k"] / 0)
+
+
 READS = {
     "lookup": lambda view: view["k"],
     "get": lambda view: view.get("k"),
@@ -247,6 +337,7 @@ READS = {
     "versioned scan": lambda view: view.scan(versioned=True),
     "consistent view": lambda view: view.with_consistency(linearizable=True)["k"],
     "another transaction": lambda view: view.transact(lambda t: t["k"]),
+    "another transaction that fails": read_in_a_failing_transaction,
     "count in another transaction": lambda view: view.transact(len),
 }
 
@@ -351,7 +442,7 @@ def test_a_body_that_only_reads_may_outlast_a_change(d):
     """As with its own reads, a transaction without writes doesn't conflict with a write after its last read."""
     d["a/k"] = 1
     with d.transaction():
-        assert d["a/k"] == len(d.sub("a/")) == 1
+        assert d["a/k"] == len(d.sub("a/")) == d.transact(lambda t: t["a/k"]) == 1
         write_concurrently(d.set, "a/k", 2)
 
 
