@@ -256,6 +256,34 @@ def test_a_change_that_goes_elsewhere_is_not_refused(tmp_path):
         assert not logger.disabled
 
 
+SHARED = Basket()
+
+
+class Computed:
+    """A descriptor that is no `property`."""
+
+    def __get__(self, instance, owner):
+        return SHARED
+
+
+@dataclass
+class Session:
+    name: str = ""
+    computed = Computed()
+
+    def __post_init__(self):
+        self.attached = SHARED
+
+
+@pytest.mark.parametrize("attribute", ["attached", "computed"])
+def test_a_record_may_refer_to_an_object_that_lives_on(d, attribute):
+    """A view's class may attach an object of the program to each record, or return one from a descriptor."""
+    view = d.sub("v/", type=Session)
+    view["a"] = Session()
+    assert not refusal_of(f"d['a'].{attribute}.name = {attribute!r}", view) and SHARED.name == attribute
+    assert refusal_of("d['a'].name = 'x'", view)
+
+
 def test_a_statement_that_fails_keeps_its_own_error(d):
     """What can't be changed at all raises the error that Python has for it."""
     d["tuple"] = (1, [])
