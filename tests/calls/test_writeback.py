@@ -144,6 +144,29 @@ def test_a_part_of_a_copy_may_be_a_template(d):
     assert d["teams/1"] == {"members": [{"plan": "free", "name": "bob"}]} and "name" not in d["defaults"]["user"]
 
 
+def test_a_function_may_hand_a_changed_copy_to_its_caller(d):
+    """The function of `transact` has not dropped a change if it returns the changed part of a value, or assigns the
+    value to a variable of its caller."""
+    d["inbox"] = {"ids": [2, 1]}
+    kept = None
+
+    def returning(t):
+        t["takings"] += 1
+        ids = t["inbox"]["ids"]
+        ids.sort()
+        return ids
+
+    def assigning(t):
+        nonlocal kept
+        t["takings"] += 1
+        kept = t["inbox"]
+        kept["ids"].sort()
+
+    assert d.transact(returning) == asyncio.run(d.aio.transact(returning)) == [1, 2]
+    d.transact(assigning)
+    assert kept == {"ids": [1, 2]} and d["takings"] == 3
+
+
 def test_storing_a_part_excuses_no_other_change(d):
     """An item that a body moves to another key would stay in its list as well."""
     d["inbox"] = [{"id": 1}, {"id": 2}]
