@@ -7,6 +7,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from threading import get_ident
+from types import SimpleNamespace
 
 import pytest
 
@@ -318,3 +319,20 @@ def test_a_program_that_reads_without_end_is_taken_to_have_read_everything(monke
     assert not reads.may_have_missed(encode_key("c"))
     reads.note_key("b", None)
     assert reads.may_have_missed(encode_key("c"))
+
+
+def test_the_record_stops_growing_once_the_copy_is_up_to_date(monkeypatch):
+    """After an old listing, a program may read and write new keys for months. That takes bounded memory, and a missed
+    value can still be read again."""
+    monkeypatch.setattr(unconfirmed_reads, "KEYS_MAX", 5)
+    reads = UnconfirmedReads(10)
+    reads.note_prefix("", 10)
+    reads.catch_up(20)
+    for number in range(100):
+        reads.update_key(f"written/{number}")
+        reads.note_key(f"read/{number}", 21 + number)
+    assert len(reads._keys) <= 10
+    missed = SimpleNamespace(key=encode_key("missed"), revision=15)
+    assert reads.has_missed(missed)
+    reads.note_key("missed", 15)
+    assert not reads.has_missed(missed)
