@@ -26,6 +26,7 @@ from replidict.calls import lost_changes
 from replidict.calls.lost_changes import MUTATORS, MUTATORS_WITH_RESULT
 from tests.support.clusters import QUICK, wait_until
 from tests.support.concurrency import raised_by
+from tests.support.internals import copy_of
 from tests.support.tiers import EFFORT
 
 VALUES = {"dict": {"n": 1, "list": [1], "dict": {"n": 1}}, "list": [2, 1], "set": {1}, "bytes": bytearray(1), "n": 1}
@@ -161,7 +162,7 @@ def test_every_way_to_read(any_dict):
             '(await d.aio.get("list", linearizable=True))',
             '(await d.aio.setdefault("list", []))',
             '(await d.aio.setdefault("new", []))',
-            *['d.aio["list"]'] * (prefix == "a/"),  # the other prefix may not be copied
+            *['d.aio["list"]'] * copy_of(any_dict).copies(prefix),  # it can't ask the node
         ]:
             refusal = refusal_of(f"{read}.append(1)", any_dict.sub(prefix))
             assert f"`with d.sub({prefix!r}).edit(" in refusal and f"{prefix}new" not in any_dict
