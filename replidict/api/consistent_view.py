@@ -102,7 +102,7 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
         """Return the query for `_fetch` if this process must catch up, and `copy=` leaves the key out. Otherwise return
         None."""
         core = self._core
-        must_use_dict = self._reader is self._dict  # it has a full copy, or it overrides a read
+        must_use_dict = core.copy.prefixes is None or self._reader is self._dict  # the latter may override a read
         if must_use_dict or not core.copy.is_readable:
             return None
         if core.is_fresh(self._linearizable, self._max_staleness):

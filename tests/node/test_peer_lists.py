@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import shutil
 import socket
 import subprocess
 import sys
@@ -162,16 +163,29 @@ def test_a_correction_reaches_the_node_of_a_killed_program(tmp_path: Path) -> No
 @pytest.mark.parametrize("first_start", [nullcontext, founding_as_before_2], ids=["new", "1.3.3"])
 def test_without_a_list_a_waiting_node_is_not_opened(start: Start, first_start) -> None:
     """A directory that was created with `peers=` creates no cluster by itself, even after a failed join. With the list,
-    it keeps its id, and waits for its peer."""
+    it waits for its peer again."""
     own, peer = free_addresses(2)
-    with first_start(), start(own, peers=[peer]) as d:
-        node_id = d.status().node_id
+    with first_start():
+        start(own, peers=[peer]).close()
     with pytest.raises(NotCommitted, match="could not join"):
         start(own, join=peer, timeout=0.1)
     with pytest.raises(ValueError, match=r"not a member yet.*give that argument again.*empty directory"):
         start(own)
     status = start(own, peers=[peer]).status()
-    assert (status.node_id, status.cluster_id) == (node_id, "")
+    assert not status.cluster_id and peer in status.waiting_for
+
+
+def test_a_copy_of_a_waiting_directory_is_another_node(tmp_path: Path) -> None:
+    """A machine's image may be taken while its node waits. If that node's id stayed, the image could later get the vote
+    of the member that it has become, without that member's log."""
+    own, _ = addresses = free_addresses(2)
+    ReplicatedDict(tmp_path / "original", address=own, peers=addresses).close()
+    shutil.copytree(tmp_path / "original", tmp_path / "image")
+    node_ids = set()
+    for name in ("original", "image"):
+        with ReplicatedDict[Any, Any](tmp_path / name, address=own, peers=addresses) as d:
+            node_ids.add(d.status().node_id)
+    assert len(node_ids) == 2
 
 
 @pytest.mark.slow

@@ -115,7 +115,8 @@ class PeerHost(MachineHost):
         """Start the node as `node.lifecycle.node_runner` does."""
         if self.machine.peers and not self.is_running:
             with closing(self.machine.disk.connect()) as connection:
-                peer_lists.take_correction(Store(connection, self.machine.disk.uri, log_retain=0), self.address)
+                store = Store(connection, self.machine.disk.uri, log_retain=0)
+                peer_lists.take_correction(store, self.address, store.member.identity.node_id)  # the checks go by ids
         super().start()
 
     @override

@@ -155,7 +155,7 @@ def founding_as_before_2() -> Iterator[None]:
     """Within this block, a node with `peers=` and an empty directory is a member at once, as it was before 2.0."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(node_runner, "_bootstrap", lambda directory, settings: founded_by(settings.founders))
-        patch.setattr(node_runner, "take_correction", lambda store, address: None)
+        patch.setattr(node_runner, "take_correction", lambda store, address, new_id: None)
         yield
 
 

@@ -42,7 +42,7 @@ def the_same_list_everywhere() -> Replacements:
 @mutant("peer lists 3", scenario=scenarios.empty_founders_of_an_old_release_wait)
 def empty_old_founders_begin_anew() -> Replacements:
     """Founders that were emptied before their upgrade create a second cluster."""
-    yield peer_lists, "take_correction", lambda store, address: None
+    yield peer_lists, "take_correction", lambda store, address, new_id: None
 
 
 @mutant("peer lists 3", scenario=scenarios.an_old_founder_that_has_voted_stays_a_member)
