@@ -167,6 +167,20 @@ def test_a_function_may_hand_a_changed_copy_to_its_caller(d):
     assert kept == {"ids": [1, 2]} and d["takings"] == 3
 
 
+def test_returning_the_transaction_keeps_no_copy(d):
+    """The transaction refers to its copies, but the program can't get them back from it."""
+    d["inbox"] = {"ids": [2, 1]}
+
+    def returning(t):
+        t["takings"] += 1
+        inbox = t["inbox"]
+        inbox["ids"].sort()
+        return t
+
+    with pytest.raises(LostChangeWarning, match="inbox"):
+        d.transact(returning)
+
+
 def test_storing_a_part_excuses_no_other_change(d):
     """An item that a body moves to another key would stay in its list as well."""
     d["inbox"] = [{"id": 1}, {"id": 2}]
