@@ -301,7 +301,8 @@ class AttachedProcesses(CopyFeed[_Process]):
             return msg.AttachRefused(why)
         if process.release.level < node.machine.level:
             return msg.AttachRefused(too_old(process.release))
-        is_same_node = message.node_id in ("", identity.node_id, node.last_repair.old_id)
+        was_waiting = not (message.cluster_id or message.applied)  # a waiting node gets a new id at each start
+        is_same_node = was_waiting or message.node_id in ("", identity.node_id, node.last_repair.old_id)
         # The cluster id is empty if the process attached before the node became a member.
         is_same_cluster = message.cluster_id in ("", identity.cluster_id)
         if not (is_same_node and is_same_cluster):

@@ -414,6 +414,18 @@ def test_another_node_in_the_directory(tmp_path: Path) -> None:
         assert other.status().role == "stopped"
 
 
+def test_a_shared_node_may_restart_while_it_waits_for_its_peers(tmp_path: Path) -> None:
+    """It gets a new id then, but the attached process has nothing of the old node that could be wrong."""
+    own, peer = addresses = free_addresses(2)
+    with open_shared(tmp_path / "d", address=own, peers=addresses) as d:
+        old_id = d.status().node_id
+        os.kill(node_pid(tmp_path / "d"), signal.SIGKILL)
+        wait_until(lambda: d.status().node_id != old_id, "it has attached to the restarted node")
+        with ReplicatedDict[Any, Any](tmp_path / "peer", address=peer, peers=addresses):
+            d["a"] = 1
+            assert d["a"] == 1
+
+
 def test_a_directory_that_is_not_shared(tmp_path: Path) -> None:
     """No other process can attach to a node that is not shared, and the error says what to do."""
     with worker(tmp_path / "d", share=False) as host:
