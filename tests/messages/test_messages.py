@@ -187,6 +187,7 @@ WHEN_LEFT_OUT = """
     discovery_messages.Promises given=[] proposed=0 joining=''
     discovery_messages.NodeReport known=[] lookup_error='' voter=True voter_count=0
         promises=Promises(given=[], proposed=0, joining='') withdrawn=0 zone='' leader_priority=1 peers=[]
+        may_agree=True
     effects.Row deadline=None lease=None job=None wall_ms=0 own_deadline=None
     effects.WatchEvent previous_revision=0 watch=0
     effects.Watching oldest=None

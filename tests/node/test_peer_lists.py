@@ -88,14 +88,16 @@ def test_a_promise_ends_the_pause_between_two_rounds(start: Start, monkeypatch) 
 
 
 def test_one_node_with_an_archive_that_has_data_prevents_a_new_cluster(start: Start, tmp_path: Path) -> None:
-    """It doesn't agree when another node, which has no archive, proposes the cluster."""
+    """Another node, which has no archive, doesn't even propose the cluster. So it still gets a new id at each start."""
     with ReplicatedDict[Any, Any](tmp_path / "lost", archive=tmp_path / "archive") as lost:
         lost["key"] = "value"
     with_archive, other = addresses = free_addresses(2)
     start(with_archive, peers=addresses, archive=tmp_path / "archive")
     d = start(other, peers=addresses)
-    wait_until(lambda: d.status().cluster_id or f"{with_archive} to agree" in d.status().waiting_for, "it has proposed")
-    assert not d.status().cluster_id
+    wait_until(lambda: f"the archive of {with_archive}" in d.status().waiting_for, "it has been told")
+    node_id = d.status().node_id
+    d.close()
+    assert start(other, peers=addresses).status().node_id != node_id
 
 
 def test_an_archive_with_data_prevents_a_new_cluster(start: Start, tmp_path: Path) -> None:

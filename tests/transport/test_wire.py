@@ -125,7 +125,12 @@ STRICT = {"refusal": ("member", "no member"), "farewell": never}
 
 # The code and the text of the refusal, and what is unusual about the caller and about the called side.
 REFUSED: dict[str, tuple[str, str, dict[str, Any], dict[str, Any]]] = {
-    "a node of another cluster": ("cluster", f"{HIGH} belongs to another cluster .*peers=", {"cluster": "c2"}, STRICT),
+    "a node of another cluster": (
+        "cluster",
+        f"{HIGH} belongs to another cluster .*empty directories",
+        {"cluster": "c2"},
+        STRICT,
+    ),
     "the called side's address, or an echo": ("address", "two nodes go by", {"address": LOW, "called": HIGH}, {}),
     "another node than was called": ("address", "calls itself 127.0.0.1:7000", {}, {"address": "127.0.0.1:7000"}),
     "an invalid address": ("address", "bad address", {"address": "x" * 290}, {}),
