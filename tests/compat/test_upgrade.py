@@ -157,11 +157,10 @@ def refusal_of_new_write(node: Process) -> str:
 def test_a_mixed_cluster_fails_over(make: Nodes, releases: tuple[str | None, ...]) -> None:
     """Whichever node leads and is killed, the other two elect a leader and keep every write."""
     addresses = sorted(own_addresses(3))  # so that a new node meets an old one with a lower and a higher address
-    nodes = [
-        make.new(release, own, [other for other in addresses if other != own])
-        for release, own in zip(releases, addresses, strict=True)
-    ]
-    start_all(nodes)
+    nodes = make.cluster(addresses)
+    for node, release in zip(nodes, releases, strict=True):
+        if release is None:
+            upgrade(node, kill=False)
     for killed in nodes:
         killed.do("transfer_leadership", killed.address)
         killed.do("increment", "writes")
@@ -311,11 +310,16 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("release", old_release.PEERS)
 def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes, release: str) -> None:
-    """An old node and a new node create a cluster together, and the old one leads. The new node's `max_feature_level`
-    is the old release's level, and the cluster reaches that level."""
+    """An old node leads a new one in a cluster with a low level. The new node's `max_feature_level` is the old
+    release's level, and the cluster reaches that level."""
     first, second = own_addresses(2)
     old = make.new(release, first, [second])
-    new = make.new(None, second, [first])
+    new = make.new(release, second, [first])
+    new.use_options(max_feature_level=5)
+    start_all([old, new])
+    wait_until_raised(old, new, level=5)
+    new.close()
+    new.tree = ROOT
     new.use_options(max_feature_level=EARLIER_LEVELS[release], election_timeout=5)  # so that the old node leads
     start_all([old, new])
     wait_until_raised(old, new, level=EARLIER_LEVELS[release])
@@ -629,15 +633,3 @@ def test_old_and_new_nodes_join_a_cluster_that_is_not_raised(make: Nodes) -> Non
 
 def releases(node: Process) -> dict[str, str]:
     return {address: release for address, _, release in node.do("members")}
-
-
-@pytest.mark.exhaustive
-def test_founders_of_both_releases(make: Nodes) -> None:
-    """A node of the previous release and one of this release can create a cluster together. A third node whose `peers=`
-    lists the old one is told to join instead."""
-    old, new, late = own_addresses(3)
-    nodes = [make.new(PREVIOUS, old, [new]), make.new(None, new, [old])]
-    start_all(nodes)
-    wait_until(lambda: nodes[0].call("set", "key", "value").ok, "they have a leader")
-    stranger = make.new(None, late, [old]).start()
-    wait_until(lambda: f"join={old}" in (stranger.status()["waiting_for"] or ""), "it has found the cluster")

@@ -18,7 +18,7 @@ from replidict.node.cluster import discovery, peer_lists
 from replidict.raft.discovery.founding import Join
 from replidict.storage.directory import InitialState, without_cluster
 from replidict.storage.store import Store
-from replidict.testing.simulator.machine import Disk, Machine, World
+from replidict.testing.simulator.machine import Crash, Disk, Machine, World
 from tests.simulator.founding import Admitted, Host, Site
 
 
@@ -116,7 +116,12 @@ class PeerHost(MachineHost):
         if self.machine.peers and not self.is_running:
             with closing(self.machine.disk.connect()) as connection:
                 store = Store(connection, self.machine.disk.uri, log_retain=0)
-                peer_lists.take_correction(store, self.address, store.member.identity.node_id)  # the checks go by ids
+                node_id = store.member.identity.node_id  # it stays, because the checks go by ids
+                try:
+                    peer_lists.take_correction(store, self.address, node_id)
+                except Crash:
+                    self.site.revive(self)
+                    return
         super().start()
 
     @override
