@@ -15,8 +15,8 @@ from typing import Self
 from replidict.aio.calls import ended
 from replidict.aio.waiting import Driver, TaskWaiter
 from replidict.api.core import Unpicklable
-from replidict.api.leadership import WorkResult, failure_of, next_pause
-from replidict.api.locks import Held, acquire, is_held, release
+from replidict.api.leadership import WorkResult, failure_of, next_pause, stand
+from replidict.api.locks import Held, is_held, release
 from replidict.errors import ClosedError, ReplidictError
 from replidict.local_copy.locks import LockSpec
 from replidict.runtime.stop_signals import is_from_signal
@@ -105,7 +105,7 @@ class Leadership(Unpicklable):
         """Wait for the lock, however long that takes. Returns None if it can't be requested."""
         try:
             await waiter.run(waiter.until_loaded(inf))
-            held = await waiter.run(acquire(waiter, self._core, self._spec, seconds=None))
+            held = await waiter.run(stand(waiter, self._core, self._spec, self._note_error))
         except ClosedError:
             return None
         except ReplidictError as error:
@@ -113,8 +113,11 @@ class Leadership(Unpicklable):
                 self.error = error
                 logger.exception("run_as_leader(%r) has stopped, because the lock can't be requested", self._spec.name)
             return None
-        assert held is not None, "`acquire` has no timeout here"
+        assert held is not None, "a task is stopped by cancelling it"
         return held
+
+    def _note_error(self, error: Exception | None) -> None:
+        self.error = error
 
     async def _lead(self, held: Held, waiter: TaskWaiter) -> WorkResult:
         """Run the work in a task until it ends or the lock is lost, and then release the lock."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 
 from typing_extensions import override
 
@@ -11,6 +12,7 @@ from replidict.api.locks import BaseLock, Held
 from replidict.errors import ReplidictError
 from replidict.local_copy.locks import LockSpec
 from replidict.options import Seconds
+from replidict.runtime.lifetimes import Lifetime, caller_lifetime, lifetime_of, running_task
 
 
 class Lock(BaseLock):
@@ -30,6 +32,18 @@ class Lock(BaseLock):
     def __init__(self, driver: Driver, spec: LockSpec) -> None:
         super().__init__(driver.core, spec)
         self._driver = driver
+        creator = running_task()
+        self._creator = None if creator is None else weakref.ref(creator)
+
+    @override
+    def _taker(self) -> Lifetime:
+        # `gather`, and `wait_for` before Python 3.12, give `acquire` a task of its own, which ends with the call.
+        task = running_task()
+        creator = None if self._creator is None else self._creator()
+        if task is None or creator is None or creator.get_loop() is not task.get_loop():
+            return caller_lifetime()
+        only_acquires = getattr(task.get_coro(), "cr_code", None) is Lock.acquire.__code__
+        return lifetime_of(creator if only_acquires else task)
 
     @staticmethod
     @override
@@ -51,9 +65,10 @@ class Lock(BaseLock):
             ValueError: `timeout` is invalid.
             ReplidictError: The name is already used by another kind of lock, or by a semaphore with a different number
                 of permits.
+            NotCommitted: This is a sub-dict's lock, and the cluster is below feature level 8.
             ClosedError, StorageError: The node has stopped.
         """
-        return await self._driver.run(self._acquire, blocking, timeout) is not None
+        return await self._driver.run(self._acquire_and_keep, blocking, timeout)
 
     async def release(self) -> None:
         """Release the lock or permit that this task acquired most recently.

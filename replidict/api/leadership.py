@@ -11,11 +11,13 @@ from enum import Enum
 from typing import Any
 
 from replidict.api.core import DictCore, Unpicklable
-from replidict.api.locks import Held, acquire, is_held, release
+from replidict.api.locks import Held, NamesStillShared, acquire, is_held, lock_spec, names_still_shared, release
 from replidict.calls.arguments import check_has_run, check_iterates_nothing
+from replidict.calls.sub_dict_names import shares_names
 from replidict.errors import ClosedError, ReplidictError
-from replidict.local_copy.locks import LockSpec
+from replidict.local_copy.locks import PREFIX_LEVEL, LockSpec
 from replidict.local_copy.waiting import CTRL_C_GRACE, LEADER_POLL, Steps, ThreadWaiter, Waiter, run, while_led
+from replidict.options import Seconds
 from replidict.runtime.cancellation import is_interrupted
 from replidict.runtime.threads import Latch, in_node_thread
 
@@ -27,6 +29,9 @@ the backoff times a random factor between 1 and 2."""
 
 LONGEST_PAUSE = 30.0
 """The longest backoff, in seconds."""
+
+LEVEL_POLL = 0.1
+"""How often a sub-dict's candidate looks whether the feature level allows its lock, in seconds."""
 
 
 class WorkResult(Enum):
@@ -53,6 +58,42 @@ def failure_of(error: BaseException) -> Exception:
     failure = RuntimeError(f"the leader's work has raised {error!r}")
     failure.__cause__ = error
     return failure
+
+
+def candidate_spec(core: DictCore[Any, Any], name: str, ttl: Seconds, info: str) -> LockSpec:
+    """Validate the arguments of `run_as_leader`. Refuses a candidate whose own program keeps it from ever leading."""
+    spec = lock_spec(name, ttl, shared=False, info=info, prefix=core.keyspace.prefix)
+    max_level = core.options.max_feature_level or PREFIX_LEVEL
+    if spec.added_prefix and max_level < PREFIX_LEVEL and shares_names(core.copy):
+        why = f"that needs feature level {PREFIX_LEVEL}, and this dict has max_feature_level={max_level}"
+        raise names_still_shared(spec.name, spec.added_prefix, why)
+    return spec
+
+
+def stand(
+    waiter: Waiter,
+    core: DictCore[Any, Any] | None,
+    spec: LockSpec,
+    note_error: Callable[[Exception | None], object],
+    is_stopping: Callable[[], bool] = lambda: False,
+) -> Steps[Held | None]:
+    """Wait for a candidate's lock. Returns None if the candidate is stopped.
+
+    During an upgrade, a sub-dict's candidate waits for the feature level. If it gave up, nobody would lead once the
+    last old program is gone. Meanwhile, `note_error` is told why it waits.
+    """
+    copy = waiter.copy
+    try:
+        return (yield from acquire(waiter, core, spec, seconds=None))
+    except NamesStillShared as error:
+        note_error(error)
+        logger.warning("run_as_leader(%r) waits, because %s", spec.name, error)
+    while shares_names(copy) and copy.failure is None:
+        if is_stopping():
+            return None
+        yield LEVEL_POLL
+    note_error(None)
+    return (yield from acquire(waiter, core, spec, seconds=None))
 
 
 class Leadership(Unpicklable):
@@ -155,7 +196,8 @@ class Leadership(Unpicklable):
     def _acquire(self) -> Held | None:
         """Wait for the lock. Returns None if `stop` has ended the wait, or if the lock can't be requested."""
         try:
-            return self._waiter.run(acquire(self._waiter, self._core, self._spec, seconds=None))
+            steps = stand(self._waiter, self._core, self._spec, self._note_error, lambda: self._stopping.is_set)
+            return self._waiter.run(steps)
         except ClosedError:
             return None
         except ReplidictError as error:
@@ -163,6 +205,9 @@ class Leadership(Unpicklable):
                 self.error = error
                 logger.exception("run_as_leader(%r) has stopped, because the lock can't be requested", self._spec.name)
             return None
+
+    def _note_error(self, error: Exception | None) -> None:
+        self.error = error
 
     def _lead(self, held: Held) -> WorkResult:
         """Run `work` once, and release the lock."""

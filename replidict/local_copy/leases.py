@@ -107,6 +107,7 @@ class HeldLease:
         """Whether the lease was lost without this process having ended it."""
         self.was_paused = False
         """Whether the lease was lost because of a pause of this process."""
+        self.is_of_registration = False
         self.on_acknowledged: Callable[[], object] = do_nothing
         """Called by the node's thread when the lease has been granted, and after each renewal."""
 
@@ -165,6 +166,11 @@ class HeldLeases:
     def held(self) -> tuple[int, ...]:
         """The ids of the leases that this process holds or has requested."""
         return (*self._held,)  # atomic even without the GIL, unlike `tuple(...)`
+
+    def is_of_registration(self, lease_id: int) -> bool:
+        """Whether this process holds a lease for a registration."""
+        lease = self._held.get(lease_id)
+        return lease is not None and lease.is_of_registration
 
     def ask(
         self, ttl: float, done: Callable[[], object] = do_nothing, users: Users | None = None

@@ -11,6 +11,7 @@ import pytest
 
 import replidict
 from replidict import LockLost, Options, ReplicatedDict, aio, testing
+from replidict.testing import Cluster
 from tests.support.clusters import emptied
 
 MINUTE = timedelta(minutes=1)
@@ -135,9 +136,29 @@ class AsCoroutines:
         return getattr(self._aio, name)
 
 
+@pytest.mark.parametrize("level", [7, None])
+def test_keep_ttl_does_not_bring_an_ended_key_back(level):
+    """`keep_ttl=True` raises `KeyError` for a key that has expired, which it would otherwise store for ever."""
+    with Cluster(1, options=Options(max_feature_level=level)) as cluster:
+        d = cluster[0]
+        sessions = d.sub("sessions/")
+        sessions.set("k", 1, ttl=60)
+        assert sessions.set("k", 2, keep_ttl=True) == d.revision and sessions.ttl("k")
+        cluster.clock.advance(61)
+        for write in (
+            lambda: sessions.set("k", 3, keep_ttl=True),
+            lambda: d.sub("sessions/", type=int, keep_unknown=True).set("k", 3, keep_ttl=True),
+            lambda: asyncio.run(sessions.aio.set("k", 3, keep_ttl=True)),
+            lambda: sessions.transact(lambda t: t.set("k", 3, keep_ttl=True)),
+        ):
+            with pytest.raises(KeyError, match="'k'"):
+                write()
+        assert not d.snapshot(linearizable=True)
+
+
 def test_keep_ttl_leaves_the_conditions_alone(d):
     """With `keep_ttl=True`, a conditional write whose condition is false still changes nothing."""
-    revision = d.set("k", 1, keep_ttl=True)
+    revision = d.set_if("k", 1, revision=None, keep_ttl=True)
     assert not d.compare_and_set("k", 5, 2, keep_ttl=True) and not d.compare_and_set("absent", 1, 2, keep_ttl=True)
     assert not d.replace("k", 2, revision=revision + 1, keep_ttl=True)
     assert d.set_if("k", 2, revision=None, keep_ttl=True) is None and d.revision == revision
@@ -150,6 +171,8 @@ def test_keep_ttl_in_a_transaction_follows_its_own_writes(d):
         del t["removed"]
         t["replaced"] = 2
         t.set("new", 2, ttl=600)
-        for key in ("kept", "removed", "replaced", "new"):
+        for key in ("kept", "replaced", "new"):
             t.set(key, 3, keep_ttl=True)
+        with pytest.raises(KeyError, match="removed"):
+            t.set("removed", 3, keep_ttl=True)
     assert set(d.values()) == {3} and [key for key in d if d.ttl(key)] == ["kept", "new"]

@@ -4,11 +4,13 @@ lock (guarantee: Safe expiry and locks)."""
 from __future__ import annotations
 
 import asyncio
+import gc
 import pickle
 import signal
 import sys
 import threading
 import time
+import weakref
 from _thread import interrupt_main
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -33,7 +35,9 @@ from replidict.api import locks
 from replidict.api.leadership import next_pause
 from replidict.local_copy import waiting
 from replidict.testing import Cluster
+from tests.support.aio import in_a_loop, until
 from tests.support.clusters import Dict, cluster, set_timeout, standing_still, wait_until
+from tests.support.concurrency import in_threads
 from tests.support.internals import copy_of
 from tests.support.line_interrupts import interrupt_at_line
 
@@ -202,17 +206,58 @@ def test_only_the_object_that_acquired_a_lock_releases_it(d: Dict) -> None:
         permit.check()
 
 
-def test_a_lock_whose_object_was_not_kept_is_released_and_says_so(d: Dict, caplog: pytest.LogCaptureFixture) -> None:
-    """If a program calls `d.lock(...).acquire()` without keeping the object, the lock is released and a warning is
-    logged. There is no warning if the lock was released before."""
-    kept = d.lock("kept")
-    assert kept.acquire()
-    kept.release()
-    del kept
-    assert d.lock("not kept").acquire()
-    wait_until(lambda: "'not kept' was released, because nothing refers to it" in caplog.text, "it is in the log")
+@pytest.mark.parametrize("make", [lambda d: d.lock("x"), lambda d: d.semaphore("x", 1)], ids=["lock", "semaphore"])
+def test_a_lock_whose_object_is_gone_is_held_until_its_thread_ends(d: Dict, caplog, make) -> None:
+    """`d.lock(...).acquire()` holds the lock, although nothing refers to the object. When the thread ends, nobody could
+    release the lock any more, so it is released with a warning."""
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(lambda: make(d).acquire()).result()
+        gc.collect(1)
+        d["step"] = 1  # the node looks for dropped locks in each step
+        assert not make(d).acquire(blocking=False)
+    wait_until(lambda: "'x' was released, because nothing refers to it" in caplog.text, "it is in the log")
     wait_until(lambda: d.locks() == (), "it is free")
-    assert "'kept'" not in caplog.text
+
+
+def test_a_lock_that_is_kept_outlives_its_thread(d: Dict) -> None:
+    """A lock belongs to its object, so another thread can release it after the first one has ended."""
+    lock = d.lock("x")
+    in_threads(lock.acquire)
+    d["step"] = 1
+    lock.held.check()
+    lock.release()
+
+
+@pytest.mark.parametrize("wrap", [lambda call: call, partial(asyncio.wait_for, timeout=60), asyncio.gather])
+@in_a_loop
+async def test_a_lock_whose_object_is_gone_is_held_until_its_task_ends(d: Dict, wrap) -> None:
+    """A task keeps its lock, also if `acquire` has run in a task of its own. Cancelling it leaves no lock behind."""
+    has_acquired = asyncio.Event()
+
+    async def work() -> None:
+        assert await wrap(d.aio.lock("x").acquire())
+        has_acquired.set()
+        await asyncio.Event().wait()
+
+    task = asyncio.create_task(work())
+    await has_acquired.wait()
+    await d.aio.set("step", 1)
+    gc.collect(1)
+    await d.aio.set("step", 2)
+    assert not await d.aio.lock("x").acquire(blocking=False)
+    task.cancel()
+    await until(lambda: d.locks() == (), "it is free")
+
+
+def test_a_released_or_lost_lock_is_not_kept(d: Dict) -> None:
+    """A thread that takes many locks keeps none of the objects whose locks have ended."""
+    locks = [d.lock("released"), d.lock("lost")]
+    assert all(lock.acquire() for lock in locks)
+    locks[0].release()
+    assert d.break_lock("lost", token=locks[1].held.token) and locks[1].held.lost.wait(60)
+    references = [weakref.ref(lock) for lock in locks]
+    del locks
+    wait_until(lambda: not any(reference() for reference in references), "they are freed")
 
 
 def test_ctrl_c_leaves_the_line(d: Dict) -> None:

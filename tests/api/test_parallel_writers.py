@@ -5,10 +5,12 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
+from unittest.mock import patch
 
 import pytest
 
 from replidict import NotCommitted
+from replidict.local_copy.waiting import Waiter
 from replidict.testing import Cluster
 from tests.support.clusters import emptied
 
@@ -125,3 +127,18 @@ def take_seat_after_count_of_dict(t, d, name):
 def test_a_seat_limit_is_exact(cluster, form, body):
     """A plan with five seats gets five users."""
     assert len(run_writers(cluster, form(body), {})) == 5
+
+
+def test_keep_ttl_never_has_to_try_again(cluster):
+    """`set(keep_ttl=True)` is one command that doesn't depend on the present value, so no writer can starve."""
+    results = []
+    write_of = Waiter.write
+
+    def noting_write(*arguments):
+        results.append((yield from write_of(*arguments)))
+        return results[-1]
+
+    with patch.object(Waiter, "write", noting_write):
+        run_writers(cluster, lambda d, name: d.set("k", name, keep_ttl=True), {"k": 0})
+    assert not [result for result in results if isinstance(result, list)]  # that is a failed check
+    assert len(results) >= WRITERS * ROUNDS

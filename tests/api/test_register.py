@@ -261,3 +261,43 @@ def test_an_update_in_the_nodes_thread_is_refused(d):
         with pytest.raises(NotCommitted, match="this value was not registered"):
             copy_of(d).call_and_wait(lambda: registration.update("new"))
         assert d.get("key", linearizable=True) == "old"
+
+
+OVERWRITES = {
+    "set": lambda d, **more: d.set("k", 2, **more),
+    "aio": lambda d, **more: asyncio.run(d.aio.set("k", 2, **more)),
+    "submit": lambda d, **more: d.submit("k", 2, **more).result(),
+    "set_many": lambda d, **more: d.set_many({"other": 2, "k": 2}, **more),
+    "compare_and_set": lambda d, **more: d.compare_and_set("k", 1, 2, **more),
+    "replace": lambda d, **more: d.replace("k", 2, revision=d.versioned("k").revision, **more),
+    "set_if": lambda d, **more: d.set_if("k", 2, revision=d.versioned("k").revision, **more),
+    "transact": lambda d, **more: d.transact(lambda t: t.set("k", 2, **more)),
+}
+
+
+@pytest.mark.parametrize("overwrite", OVERWRITES.values(), ids=OVERWRITES)
+def test_a_write_that_would_outlive_the_registration_is_refused(d, overwrite):
+    """A plain write to a key that this process has registered is refused, also through another view of the dict. One
+    with a ttl is allowed, as is any write once the key is no longer attached to the registration."""
+    services = d.sub("services/")
+    with d.register("services/k", 1, ttl=TTL):
+        with pytest.raises(ValueError, match=r"'services/k' is registered.*registration\.update"):
+            overwrite(services)
+        assert services.snapshot() == {"k": 1}
+        overwrite(services, ttl=TTL)
+        services["k"] = 3
+    assert services["k"] == 3
+
+
+def test_writes_that_keep_the_key_with_its_registration(d):
+    """Writes that keep the lease, or that only create an absent key, work on a registered key. So does an assignment to
+    a key with an ordinary lease, or after `close`."""
+    with d.register("k", 1, ttl=TTL), d.lease(TTL) as lease:
+        d.set("k", 2, keep_ttl=True)
+        d["k"] += 1
+        assert d.increment("k") == 4
+        assert not d.add("k", 0) and d.set_if("k", 0, revision=None) is None and d.setdefault("k", 0) == 4
+        d.set("leased", 1, lease=lease)
+        d["leased"] = 2
+    assert d.snapshot() == {"leased": 2}
+    d["k"] = "done"

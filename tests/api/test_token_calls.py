@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from tempfile import TemporaryDirectory
@@ -13,26 +12,13 @@ import pytest
 
 import replidict
 from replidict import AccessDenied, ReplicatedDict, aio
+from tests.support.aio import done, inside
 from tests.support.clusters import QUICK, STEADY, free_addresses, wait_until
 from tests.support.internals import copy_of
 from tests.support.wire import SECRET
 
 WRITES = "write"
 READS = "read"
-
-
-async def done(value: Any) -> Any:
-    """Finish a call of either interface."""
-    return await value if inspect.isawaitable(value) else value
-
-
-async def inside(manager: Any, body: Any = lambda entered: None) -> Any:
-    """Call `body` in the block of a context manager of either interface."""
-    if hasattr(manager, "__aenter__"):
-        async with manager as entered:
-            return await done(body(entered))
-    with manager as entered:
-        return await done(body(entered))
 
 
 async def catch_up(listener):

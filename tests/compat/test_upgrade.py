@@ -11,6 +11,7 @@ import json
 import os
 import re
 import select
+import signal
 import subprocess
 import sys
 import threading
@@ -38,6 +39,7 @@ from tests.support.processes import (
     leader,
     own_addresses,
     start_all,
+    stop,
     wait_for_equal_digests,
 )
 from tests.support.wire import SECRET
@@ -242,6 +244,48 @@ def old_program(*arguments: object, release: str = PREVIOUS) -> Iterator[Callabl
         assert process.stdout.readline() == f"{release}\n"
         yield evaluate
     assert process.returncode == 0
+
+
+def test_programs_of_both_releases_never_hold_the_same_lock(make: Nodes) -> None:
+    """`sub("a/").lock("x")` is another lock in 1.3.3 than here. So at level 7 it is refused, and a candidate waits. The
+    level rises only when the old program's lock has ended, even if that program has lost its connection."""
+    make.secret = SECRET
+    [address] = own_addresses(1)
+    node = make.new(None, address)
+    node.use_options(max_feature_level=7)
+    start_all([node])
+    leads = threading.Event()
+    with ReplicatedDict.connect(address, secret=SECRET, timeout=60) as d:
+        tenant = d.sub("a/")
+        with old_program("connect", address, release="1.3.3") as evaluate:
+            assert evaluate("(lock := d.sub('a/').lock('x', ttl=600)).acquire()") == "True"
+            assert evaluate("(full := d.sub('a/').lock('a/y')).acquire()") == "True"
+            with pytest.raises(NotCommitted, match=r"needs feature level 8.*d\.lock\('x'\)"):
+                tenant.lock("x").acquire(blocking=False)
+            assert not d.lock("x").acquire(blocking=False) and not tenant.lock("a/y").acquire(blocking=False)
+            assert evaluate("full.release()") == "None"
+            candidate = tenant.run_as_leader("x", lambda held: leads.set() or held.lost.wait())
+            wait_until(lambda: candidate.error is not None, "the candidate says why it waits")
+
+            # The old program misses the restart that ends the upgrade, and still counts on its lock.
+            pid = int(evaluate("__import__('os').getpid()"))
+            stop(pid)
+            try:
+                node.close()
+                node.use_options(max_feature_level=None)
+                start_all([node])
+                wait_until(lambda: "each lock has been renewed" in str(node.status()["level_waits_for"]), "it waits")
+                assert not leads.is_set()
+            finally:
+                os.kill(pid, signal.SIGCONT)
+            assert evaluate("lock.held.check(), lock.release()") == "(None, None)"
+
+        assert leads.wait(120) and candidate.error is None
+        assert d.status().feature_level == LEVEL and [each.name for each in d.locks()] == ["a/x"]
+        tree = old_release.sources("1.3.3")
+        late = subprocess.run(old_program_command("connect", address), cwd=tree, input=b"", capture_output=True)
+        assert b"upgrade it" in late.stderr
+        candidate.stop()
 
 
 @pytest.mark.exhaustive

@@ -488,6 +488,13 @@ def test_only_the_leader_runs_jobs(replidict_cluster: Cluster) -> None:
             assert holder is None or holder.info == "default"
 
 
+def test_the_leader_keeps_its_name_in_a_sub_dict(replidict_dict) -> None:
+    """A store on a sub-dict takes the lock of the whole dict, as in 1.3.3, so that both releases exclude each other."""
+    with scheduler_with(ReplidictJobStore(replidict_dict.sub("app/"), leader="jobs")):
+        wait_until(replidict_dict.locks, "it leads")
+        assert [each.name for each in replidict_dict.locks()] == ["jobs"]
+
+
 def test_only_a_running_scheduler_leads(replidict_dict):
     """A scheduler that starts paused, or is paused while it leads, leaves the jobs to a running one. It leads again
     after it is resumed."""

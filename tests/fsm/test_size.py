@@ -54,6 +54,7 @@ _writes = st.one_of(
     _increments,
     st.builds(cmd.Delete, _keys),
     st.builds(cmd.Rewrite, _keys, _values),
+    st.builds(cmd.RewriteExisting, _keys, _values),
     st.builds(cmd.Expiring, _puts, _ttls, st.none()),
     st.builds(cmd.Enqueue, _entries),
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import time
 from collections.abc import Callable, Coroutine
 from functools import wraps
@@ -19,6 +20,20 @@ Async = AsyncDict[Any, Any]
 def in_a_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     """Let a coroutine function be called like a plain one: it runs in a new event loop, in debug mode."""
     return wraps(test)(lambda *arguments, **named: asyncio.run(test(*arguments, **named), debug=True))
+
+
+async def done(value: Any) -> Any:
+    """Finish a call of either interface."""
+    return await value if inspect.isawaitable(value) else value
+
+
+async def inside(manager: Any, body: Any = lambda entered: None) -> Any:
+    """Call `body` in the block of a context manager of either interface."""
+    if hasattr(manager, "__aenter__"):
+        async with manager as entered:
+            return await done(body(entered))
+    with manager as entered:
+        return await done(body(entered))
 
 
 async def until(condition: Callable[[], bool], what: str) -> None:

@@ -1,0 +1,184 @@
+"""Two sub-dicts that use the same names for everything stay apart."""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+
+import pytest
+
+from replidict import DictFull, LockLost, NotCommitted, Options, ReplicatedDict
+from replidict.testing import steal_lock
+from tests.support.aio import done, inside, until
+from tests.support.clusters import QUICK, alone, free_addresses, wait_until
+
+
+async def keys(a, b):
+    await done(a.set("k", "a"))
+    assert await done(b.add("k", "b"))
+    await done(b.clear())
+    assert await done(a.pop("k")) == "a"
+
+
+async def locks(a, b, make=lambda tenant: tenant.lock("x")):
+    of_a, of_b = make(a), make(b)
+    assert await done(of_a.acquire(blocking=False)) and await done(of_b.acquire(blocking=False))
+    assert not await done(make(b).acquire(blocking=False))
+    assert [(each.name, each.token) for each in sync(b).locks()] == [(of_b.name, of_b.held.token)]
+    assert not await done(b.break_lock("x", token=of_a.held.token))
+    assert await done(b.break_lock("x", token=of_b.held.token))
+    await done(a.set("k", 1, fence=of_a.held))
+    await done(of_a.release())
+
+
+async def semaphores(a, b):
+    await locks(a, b, lambda tenant: tenant.semaphore("x", 1))
+
+
+async def leaders(a, b):
+    def lead(held):
+        held.lost.wait()
+
+    async def lead_in_a_task(held):
+        await asyncio.Event().wait()
+
+    work = lead if a is sync(a) else lead_in_a_task
+    candidates = [a.run_as_leader("x", work, info="a"), b.run_as_leader("x", work, info="b")]
+    await until(lambda: all(each.is_leader for each in candidates), "both lead")
+    assert (sync(a).leader("x").info, sync(b).leader("x").info) == ("a", "b")
+    await done(candidates[1].stop())
+    assert sync(b).leader("x") is None and candidates[0].is_leader
+    await done(candidates[0].stop())
+
+
+async def queues(a, b):
+    number = await done(a.queue("q/").put("a"))
+    with pytest.raises(queue.Empty):
+        await done(b.queue("q/").get(block=False))
+    assert not await done(b.queue("q/").cancel(number))
+    await done(b.queue("q/").destroy())
+    assert not sync(b).queues()
+    assert await inside(a.queue("q/").get(timeout=60), lambda job: job.value) == "a"
+
+
+async def schedules(a, b):
+    opened = [await done(tenant.queue("q/").schedule("s", name, every=0.05)) for tenant, name in ((a, "a"), (b, "b"))]
+    for tenant, name in ((a, "a"), (b, "b")):
+        assert await inside(tenant.queue("q/").get(timeout=60), lambda job: job.value) == name
+    await done(opened[1].close())
+    assert await done(b.queue("q/").unschedule("s"))
+    await done(opened[0].close())
+    assert await done(a.queue("q/").unschedule("s"))
+
+
+async def streams(a, b):
+    assert [await done(tenant.stream("s/").append(name)) for tenant, name in ((a, "a"), (b, "b"))] == [1, 1]
+    await done(b.stream("s/").destroy())
+    assert [entry.value for entry in sync(a).stream("s/").read()] == ["a"]
+
+
+async def registrations(a, b):
+    of_a, of_b = await done(a.register("k", "a")), await done(b.register("k", "b"))
+    await done(of_b.close())
+    await done(b.set("k", "done"))
+    assert of_a.is_registered and sync(a)["k"] == "a"
+    await done(of_a.close())
+
+
+async def quotas(a, b):
+    await done(a.set_quota("c/", 1000))
+    assert not await done(b.quotas())
+    await done(b.set("c/k", "b" * 2000))
+    await done(b.set_quota("c/", None))
+    with pytest.raises(DictFull):
+        await done(a.set("c/k", "a" * 2000))
+
+
+async def watches(a, b):
+    async def first_change(watch):
+        await done(b.set("k", "b"))
+        await done(a.set("k", "a"))
+        return [(event.key, event.value) for event in (await done(watch.next(timeout=60))).events]
+
+    assert await inside(a.watch("k"), first_change) == [("k", "a")]
+
+
+async def tokens(a, b):
+    await done(a.create_token("t", write="p/"))
+    assert not await done(b.tokens())
+    with pytest.raises(KeyError):
+        await done(b.update_token("t", write="q/"))
+    await done(b.create_token("t", write="p/"))
+    await done(b.update_token("t", write="q/"))
+    assert await done(b.revoke_token("t")) and not await done(b.revoke_token("t"))
+    assert [(each.name, each.write) for each in await done(a.tokens())] == [("t", ("a/p/",))]
+
+
+def sync(tenant):
+    return getattr(tenant, "sync", tenant)
+
+
+FEATURES = [keys, locks, semaphores, leaders, queues, schedules, streams, registrations, quotas, watches, tokens]
+
+
+@pytest.mark.parametrize("feature", FEATURES)
+@pytest.mark.parametrize("interface", ["plain", "aio"])
+@pytest.mark.parametrize("kind", ["own", "connected", "connected-none"])
+def test_nothing_that_one_sub_dict_does_shows_in_another(tmp_path, kind, interface, feature):
+    """Two tenants use the same names. Neither sees, blocks or changes what belongs to the other."""
+    with alone(tmp_path / "d", kind, options=QUICK, timeout=60) as d:
+        whole = d.aio if interface == "aio" else d
+        asyncio.run(feature(whole.sub("a/"), whole.sub("b/")))
+
+
+@pytest.mark.parametrize("full_name", ["a/x", "a/a/x", "a/", "a/b/x"])
+def test_each_lock_that_a_sub_dict_lists_can_be_broken_by_that_name(d, full_name):
+    """The name that `locks` lists means the same lock in `lock`, `leader`, `break_lock` and `steal_lock`, and so does
+    its full name."""
+    tenant = d.sub("a/")
+    assert d.lock(full_name).acquire() and d.lock("x").acquire()
+    [listed] = tenant.locks()
+    for name in (listed.name, full_name):
+        assert tenant.leader(name).token == listed.token
+        assert tenant.lock(name).locked() and not tenant.lock(name).acquire(blocking=False)
+    assert tenant.break_lock(listed.name, token=listed.token)
+    with pytest.raises(LockLost), tenant.lock(listed.name):
+        assert steal_lock(tenant, full_name) == 1
+
+
+def test_below_level_8_a_sub_dict_takes_no_lock_of_its_own(tmp_path):
+    """While programs of 1.3.3 may be running, a sub-dict's lock is refused unless it has its full name. What only looks
+    at locks, or breaks them, still means those of the whole dict, as those programs do."""
+    with ReplicatedDict(tmp_path, options=Options(max_feature_level=7)) as d:
+        tenant = d.sub("a/")
+        for take in (
+            tenant.lock("x").acquire,
+            tenant.semaphore("x", 2).__enter__,
+            lambda: asyncio.run(tenant.aio.lock("x").acquire(blocking=False)),
+            lambda: tenant.run_as_leader("x", lambda held: None),
+        ):
+            with pytest.raises(NotCommitted, match=r"feature level 8.*d\.lock\('x'\).*d\.lock\('a/x'\)"):
+                take()
+        assert d.lock("x").acquire() and tenant.lock("a/y").acquire()
+        assert [each.name for each in tenant.locks()] == ["a/y", "x"]
+        assert tenant.break_lock("x", token=tenant.leader("x").token)
+
+
+def test_a_candidate_that_waits_for_the_level_can_be_stopped(tmp_path, caplog):
+    """A sub-dict's candidate says why it doesn't lead yet, and `stop` ends its wait."""
+
+    async def stop_waiting_task(tenant):
+        async with tenant.run_as_leader("y", asyncio.sleep) as candidate:
+            await until(lambda: candidate.error is not None, "it says why")
+
+    address = free_addresses(1)[0]
+    with (
+        ReplicatedDict(tmp_path, address=address, options=Options(max_feature_level=7)),
+        ReplicatedDict.connect(address, timeout=60) as d,
+    ):
+        candidate = d.sub("a/").run_as_leader("x", lambda held: None)
+        wait_until(lambda: "run_as_leader('a/x') waits" in caplog.text, "it says why")
+        assert "max_feature_level=7" in str(candidate.error)
+        candidate.stop()
+        assert "stopped" in repr(candidate)
+        asyncio.run(stop_waiting_task(d.aio.sub("a/")))
