@@ -7,13 +7,12 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
-from starlette.testclient import TestClient
 
 from replidict import ReplicatedDict
 from replidict.contrib.prometheus import Collector
-from replidict.http import asgi
 from replidict.testing import Cluster
 from tests.support.clusters import cluster, wait_until
+from tests.support.http import client_of
 
 pytestmark = pytest.mark.slow
 
@@ -41,7 +40,7 @@ def test_the_figures_are_those_of_metrics(replidict_dict: Dict) -> None:
         exported = collected(replidict_dict)
         of_aio: Any = replidict_dict.aio
         assert collected(of_aio)["replidict_keys"] == exported["replidict_keys"]
-        with TestClient(asgi(replidict_dict), base_url="http://localhost") as client:
+        with client_of(replidict_dict) as client:
             served = families(client.get("/metrics").text)
 
     # Each metric is a tuple of its type, description and samples. Some values change between the two readings.

@@ -22,7 +22,7 @@ from replidict.http import app as app_module
 from replidict.http.app import METHODS, ROUTES, asgi
 from replidict.http.problems import PROBLEMS, problem_of
 from tests.support.clusters import Dict, free_addresses, open_member, wait_until
-from tests.support.http import BASE, assert_problem, client_of, path_of
+from tests.support.http import BASE, app_of, assert_problem, client_of, path_of
 from tests.support.http import client as client
 
 # -- values ---------------------------------------------------------------------------------------------------------
@@ -70,7 +70,8 @@ def test_a_typed_sub_dict_is_served_as_plain_data(d: Dict) -> None:
         y: int
 
     points = d.sub("p/", type=Point)
-    with TestClient(asgi(points), base_url=BASE) as client:
+    with client_of(points, token=TOKEN) as client:
+        client.headers["Authorization"] = f"Bearer {TOKEN}"
         assert client.put("/kv/k?type=json", content='{"x": 1, "y": 2}').status_code == 204
         assert points["k"] == Point(1, 2)
         assert client.get("/kv/k").json() == {"x": 1, "y": 2}
@@ -78,20 +79,20 @@ def test_a_typed_sub_dict_is_served_as_plain_data(d: Dict) -> None:
 
 def test_the_dict_may_be_one_for_coroutines(d: Dict) -> None:
     """`asgi` also accepts the dict that `replidict.aio.open` returns. Anything else raises `TypeError` at once."""
-    with TestClient(asgi(d.aio), base_url=BASE) as client:
+    with TestClient(asgi(d.aio, token=TOKEN), headers={"Authorization": f"Bearer {TOKEN}"}) as client:
         assert client.put("/kv/k", content="v").status_code == 204
         assert d == {"k": "v"}
         assert client.get("/kv/k").text == "v"
     wrong: Any
     for wrong in ({}, "data", None):
         with pytest.raises(TypeError, match="not a replidict dict"):
-            asgi(wrong)
+            asgi(wrong, token=TOKEN)
 
 
 def test_a_sub_dict_is_all_that_its_clients_reach(d: Dict) -> None:
     """If the app serves a sub-dict, HTTP clients see only the keys under its prefix, and without the prefix. That
     includes listings and transactions."""
-    with TestClient(asgi(d.sub("p/")), base_url=BASE) as client:
+    with client_of(d.sub("p/")) as client:
         d.update({"a": "secret", "p/b": 1})
         assert client.get("/kv").json() == {"keys": ["b"], "next": None}
         assert client.get("/kv?limit=1&after=a").json()["keys"] == ["b"]
@@ -551,7 +552,7 @@ def test_an_internal_error(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """An internal error gives a 500 response that reveals no details, and is counted in the metrics."""
     # Break the handler: calling None raises a `TypeError`.
     monkeypatch.setattr(app_module, "value_of", None)
-    with TestClient(asgi(d), base_url=BASE, raise_server_exceptions=False) as client:
+    with TestClient(app_of(d), base_url=BASE, raise_server_exceptions=False) as client:
         assert "NoneType" not in assert_problem(client.put("/kv/k", content="v"), "internal", 500)
         labels = [dict(labels) for name, labels in samples_of(client) if name == "replidict_http_requests_total"]
     assert labels == [{"method": "PUT", "route": "/kv/{key}", "status": "500"}]
@@ -562,10 +563,13 @@ def test_an_internal_error(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
 TOKEN = "correct-horse-battery"
 
 
-def test_an_empty_token_is_refused(d: Dict) -> None:
-    """An empty token is refused before anything is served: it may come from an environment variable that is not set."""
+def test_asgi_requires_a_token(d: Dict) -> None:
+    """A missing or empty token is refused before anything is served. So is None, which may come from an environment
+    variable that is not set."""
+    with pytest.raises(TypeError, match="token"):
+        asgi(d)
     token: Any
-    for token in ("", " \n", b"bytes"):
+    for token in (None, "", " \n", b"bytes"):
         with pytest.raises(ValueError, match="token= must be a non-empty str"):
             asgi(d, token=token)
 
@@ -650,7 +654,7 @@ def test_labels_are_few(client: TestClient) -> None:
 
 def test_every_route_and_method_is_counted_by_its_name(d: Dict) -> None:
     """`METHODS` and `ROUTES`, which the metrics use as labels, contain every method and route of the app."""
-    found = [route for route in asgi(d).routes if isinstance(route, Route)]
+    found = [route for route in app_of(d).routes if isinstance(route, Route)]
     routes = {route.path for route in found}
     assert {method for route in found for method in route.methods or ()} <= METHODS
     assert {path for path in routes if "{" not in path} == ROUTES

@@ -11,7 +11,7 @@ from starlette.routing import Mount
 from starlette.testclient import TestClient
 
 from replidict.http import asgi
-from tests.support.http import BASE, assert_problem, client_of, manual_block, request
+from tests.support.http import assert_problem, client_of, manual_block, request
 from tests.support.http import port as port
 
 
@@ -75,11 +75,34 @@ def test_other_sites_write_only_after_a_preflight(d, port, method, mode, content
     assert request(port, method, path, headers=headers)[0] == status
 
 
-def test_other_sites_write_with_a_token_or_through_an_application(d):
-    """A mounted API leaves CORS requests to its application, and a token allows a write from anywhere."""
-    foreign = {"Sec-Fetch-Site": "cross-site"}
-    mounted = TestClient(in_starlette(asgi(d), "/store"), f"{BASE}/store", headers=foreign)
-    assert_problem(mounted.post("/kv/k?increment=1", headers={"Sec-Fetch-Mode": "no-cors"}), "access-denied")
-    assert mounted.post("/kv/k?increment=1", headers={"Sec-Fetch-Mode": "cors"}).text == "1"
+@pytest.mark.parametrize(
+    ("origin", "headers", "status"),
+    [
+        ("http://localhost:8001", {}, 200),
+        ("http://localhost:8001", {"Host": "LocalHost:8001"}, 200),
+        ("http://[::1]:8001", {"Host": "[::1]:8001"}, 200),
+        ("http://localhost:3000", {}, 403),
+        ("https://shop.example", {}, 403),
+        ("null", {}, 403),
+        ("https://shop.example", {"Content-Type": "text/plain; application/json"}, 403),
+        ("https://shop.example", {"Content-Type": "text/ping"}, 403),
+        ("https://shop.example", {"Content-Type": "application/json"}, 200),
+        ("http://proxy.example", {"X-Forwarded-Host": "proxy.example"}, 200),
+        ("http://proxy.example:81", {"X-Forwarded-Host": "proxy.example:81, inner.example"}, 200),
+        ("https://shop.example", {"X-Forwarded-Host": "proxy.example"}, 403),
+    ],
+)
+def test_without_fetch_metadata_the_origin_must_be_the_host(d, origin, headers, status):
+    """If a browser sends no `Sec-Fetch-Site`, a page may write if it has the server's address or that of its proxy,
+    or if its request has needed a preflight."""
+    with client_of(d) as client:
+        assert client.post("/kv/k?increment=1", headers={"Origin": origin} | headers).status_code == status
+    assert ("k" in d) == (status == 200)
+
+
+def test_other_sites_write_with_a_token(d):
+    """A token allows a write from anywhere, because a browser never adds it by itself."""
+    foreign = {"Sec-Fetch-Site": "cross-site", "Origin": "https://shop.example"}
     with client_of(d, token="token") as client:
-        assert client.post("/kv/k?increment=1", headers=foreign | {"Authorization": "Bearer token"}).text == "2"
+        assert_problem(client.post("/kv/k?increment=1", headers=foreign), "bad-token")
+        assert client.post("/kv/k?increment=1", headers=foreign | {"Authorization": "Bearer token"}).text == "1"

@@ -18,6 +18,7 @@ from selenium.webdriver.common.by import By
 
 from replidict import Options, ReplicatedDict
 from replidict.client import link
+from replidict.http.server import TOKEN_FILE
 from tests.support.browser import CHROMIUM, DRIVER, headless_chromium
 from tests.support.clusters import Dict, cluster, free_addresses, wait_until
 from tests.support.http import OPTIONS, manual_block, serving
@@ -306,13 +307,14 @@ def test_keys_are_browsed_and_values_read_on_request(d: Dict, port: int, chromiu
 
 @pytest.mark.exhaustive
 def test_the_token_is_asked_for(d: Dict, chromium: webdriver.Chrome) -> None:
-    """With a token, the page asks for it before it shows anything, and reports a wrong one. It keeps the token when it
-    is reloaded, and never puts it into a URL."""
+    """With a token, the page asks for it before it shows anything, says where to find it, and reports a wrong one. It
+    keeps the token when it is reloaded, and never puts it into a URL."""
     token = "a-token-that-nobody-guesses"
     with serving(d, token=token) as (port, _), tab(chromium) as browser:
         d["secret"] = "kept"
         chromium.get(f"http://localhost:{port}/")
         browser.shows("#token h2", "requires a token")
+        browser.shows("#token", f"the file {TOKEN_FILE} in the node's directory")
         assert browser.text("#figures") == ""
         browser.type("#token-text", "a-wrong-token")
         browser.click("#token button")

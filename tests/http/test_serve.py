@@ -211,6 +211,35 @@ def test_secrets_and_tokens(tmp_path: Path) -> None:
             http_status("-X", "PUT", "-d", "v", "-H", "Authorization: Bearer a-token-in-a-file", f"{url}/kv/k") == 204
         )
     assert "a-token" not in node.log and "a shared" not in node.log
+    assert not (tmp_path / "solo.replidict" / "http-token").exists()
+
+
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("host", ["", "0.0.0.0"])
+def test_a_node_with_a_secret_makes_its_own_token(tmp_path: Path, host: str) -> None:
+    """If a node has a secret but no token, only its health checks and its empty page are open. The log and the error
+    name a private file with the token, which still works after a restart, and is never logged."""
+    (tmp_path / "secret").write_text("a shared secret\n")
+    file = tmp_path / "solo.replidict" / "http-token"
+    with solo(tmp_path, "--secret-file", "secret", host=host) as (node, raft, url):
+        wait_until_ready(url)
+        assert [http_status(url + path) for path in ("/healthz", "/")] == [200, 200]
+        for path in ("/kv", "/kv/k", "/watch", "/live", "/status", "/members", "/locks", "/metrics"):
+            assert http_status(url + path) == 401
+        for method, path in (("PUT", "/kv/k"), ("DELETE", "/kv/k"), ("POST", "/kv/k"), ("POST", "/transaction")):
+            assert http_status("-X", method, url + path) == 401
+        assert "the file http-token" in curl(f"{url}/kv")
+        assert str(file) in node.log and file.stat().st_mode & 0o777 == 0o600
+        token = file.read_text().strip()
+        assert http_status("-X", "PUT", "-d", "v", "--oauth2-bearer", token, f"{url}/kv/k") == 204
+
+        assert node.end(signal.SIGTERM) == 0
+        node.start()
+        wait_until_ready(url)
+        assert curl("--oauth2-bearer", token, f"{url}/kv/k") == "v"
+        created = run("token", "create", "prometheus", f"--node=localhost:{raft}", "--secret-file=secret", cwd=tmp_path)
+        assert "replidict_keys 1" in curl("--oauth2-bearer", created.stdout.strip(), f"{url}/metrics")
+    assert token not in node.log
 
 
 def test_certificates_are_renewed(tmp_path: Path) -> None:
@@ -227,11 +256,14 @@ def test_certificates_are_renewed(tmp_path: Path) -> None:
     first = renew(100)
     files = ["--cert", "own", "--cert-key", "own", "--ca", "ca.pem"]
     with solo(tmp_path, *files) as (node, raft, url):
-        assert status(url)["certificate_ends"] == first
+        assert http_status(f"{url}/status") == 401
+        bearer = "--oauth2-bearer", (tmp_path / "solo.replidict" / "http-token").read_text().strip()
+        assert status(url, *bearer)["certificate_ends"] == first
         second = renew(200)
         os.kill(node.pid, signal.SIGHUP)
-        wait_until(lambda: status(url)["certificate_ends"] == second, "it has read the new one", 60)
-        [exported] = re.findall("^replidict_certificate_end_time_seconds (.+)$", curl(f"{url}/metrics"), re.MULTILINE)
+        wait_until(lambda: status(url, *bearer)["certificate_ends"] == second, "it has read the new one", 60)
+        metrics = curl(*bearer, f"{url}/metrics")
+        [exported] = re.findall("^replidict_certificate_end_time_seconds (.+)$", metrics, re.MULTILINE)
         assert float(exported) == second
         shown = ssl.get_server_certificate(("localhost", raft))
         assert shown.strip() in (tmp_path / "own").read_text()
@@ -242,7 +274,7 @@ def test_certificates_are_renewed(tmp_path: Path) -> None:
         (tmp_path / "own").write_text("no certificate")
         os.kill(node.pid, signal.SIGHUP)
         wait_until(lambda: "keeps using its old certificates: TLS(cert=" in node.log, "it has said so", 60)
-        assert status(url)["certificate_ends"] == second
+        assert status(url, *bearer)["certificate_ends"] == second
 
 
 @pytest.mark.further_cases_exhaustive

@@ -18,14 +18,13 @@ import pytest
 
 from replidict import ReplidictError
 from replidict.http import limits, server
-from replidict.http.app import asgi
 from replidict.http.connection import LimitedConnection
 from replidict.http.problems import Problem
 from replidict.http.server import HttpServer, _Signals, check_protected, listening
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.token_keys import new_token
 from tests.support.clusters import Dict, free_addresses, open_member, wait_until
-from tests.support.http import OPTIONS, Client, client_of, clients, path_of, request, serving
+from tests.support.http import OPTIONS, Client, app_of, client_of, clients, path_of, request, serving
 from tests.support.http import port as port
 from tests.support.platforms import has_ipv6
 
@@ -535,7 +534,7 @@ def test_an_address_in_use(d: Dict) -> None:
         with pytest.raises(ReplidictError, match=rf"can't listen on :{port}.*in use"):
             listening(f":{port}")
         with pytest.raises(ReplidictError, match=rf"{port}.*in use.*choose another port"):
-            HttpServer(asgi(d), bound, OPTIONS).start()
+            HttpServer(app_of(d), bound, OPTIONS).start()
 
 
 # -- bulkheads ------------------------------------------------------------------------------------------------------

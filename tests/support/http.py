@@ -12,10 +12,11 @@ from typing import Any
 from urllib.parse import quote
 
 import pytest
+from starlette.applications import Starlette
 from starlette.testclient import TestClient
 
 from replidict import Options
-from replidict.http.app import asgi
+from replidict.http.app import application, asgi
 from replidict.http.problems import PROBLEMS
 from replidict.http.server import HttpServer, listening
 from tests.support.clusters import Dict
@@ -29,9 +30,14 @@ def path_of(key: str) -> str:
     return "/kv/" + quote(key, safe="").replace(".", "%2E")
 
 
+def app_of(d: Dict, token: str | None = None) -> Starlette:
+    """Return what `asgi` returns or, without a token, what `replidict serve` runs on loopback."""
+    return application(d, None) if token is None else asgi(d, token=token)
+
+
 @contextmanager
 def client_of(d: Dict, *, token: str | None = None) -> Iterator[TestClient]:
-    with TestClient(asgi(d, token=token), base_url=BASE, follow_redirects=False) as client:
+    with TestClient(app_of(d, token), base_url=BASE, follow_redirects=False) as client:
         yield client
 
 
@@ -39,7 +45,7 @@ def client_of(d: Dict, *, token: str | None = None) -> Iterator[TestClient]:
 def serving(d: Dict, *, token: str | None = None, port: int = 0) -> Iterator[tuple[int, HttpServer]]:
     """Serve the dict, by default on a free port. Yields the port and the server."""
     bound = listening(f":{port}")
-    served = HttpServer(asgi(d, token=token), bound, OPTIONS)
+    served = HttpServer(app_of(d, token), bound, OPTIONS)
     served.start()
     try:
         yield bound.getsockname()[1], served

@@ -94,10 +94,10 @@ def http_status(*arguments: str) -> int:
     return int(curl("-o", os.devnull, "-w", "%{http_code}", *arguments)[:3])  # curl may print an error after it
 
 
-def status(url: str) -> dict[str, object]:
-    """Return a node's `/status`, or an empty dict if it does not answer."""
+def status(url: str, *arguments: str) -> dict[str, object]:
+    """Return a node's `/status`, or an empty dict if it does not answer. The arguments are for curl."""
     try:
-        return dict(json.loads(curl(f"{url}/status")))
+        return dict(json.loads(curl(*arguments, f"{url}/status")))
     except ValueError:
         return {}
 
