@@ -242,6 +242,17 @@ def test_a_node_with_a_secret_makes_its_own_token(tmp_path: Path, host: str) -> 
     assert token not in node.log
 
 
+def test_an_empty_token_file_is_replaced(tmp_path: Path) -> None:
+    """If a crash has left the node's own token file empty, the next start writes a private one."""
+    (tmp_path / "secret").write_text("a shared secret\n")
+    file = tmp_path / "solo.replidict" / "http-token"
+    file.parent.mkdir()
+    file.touch(mode=0o644)
+    with solo(tmp_path, "--secret-file", "secret") as (_, _, url):
+        assert http_status("--oauth2-bearer", file.read_text().strip(), f"{url}/status") == 200
+    assert file.stat().st_mode & 0o777 == 0o600
+
+
 def test_certificates_are_renewed(tmp_path: Path) -> None:
     """On SIGHUP, a node reads its certificates again, and its status says when the new one expires. If the new one
     can't be used, the node logs that and keeps the old one."""
