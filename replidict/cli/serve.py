@@ -87,10 +87,7 @@ def _duration_flag(name: str, text: str, shows_default: bool = True) -> Callable
 @click.option("--option", "assignments", multiple=True, metavar="NAME=VALUE", help="Any of Options; may be repeated.")
 @protected
 @click.option("--require-encryption", is_flag=True, help="Refuse to run without a secret or TLS.")
-@click.option(
-    "--http-token-file", type=PATH,
-    help="File with the token for HTTP requests. With a secret or TLS, the default is http-token in --data.",
-)  # fmt: skip
+@click.option("--http-token-file", type=PATH, help="File with the token for HTTP requests.")
 def serve(
     name: str | None,
     addr: str,
