@@ -173,7 +173,8 @@ from starlette.testclient import TestClient
 import replidict.http
 
 Counter("orders", "The host's own").inc()
-with replidict.ReplicatedDict(sys.argv[1]) as d, TestClient(replidict.http.asgi(d), "http://localhost") as client:
+with replidict.ReplicatedDict(sys.argv[1]) as d, TestClient(replidict.http.asgi(d, token="token")) as client:
+    client.headers["Authorization"] = "Bearer token"
     client.get("/healthz")
     assert 'route="/healthz",status="200"} 1.0' in client.get("/metrics").text
 print([each.name for each in multiprocess.MultiProcessCollector(None).collect()])

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from replidict import HistoryLost, Options, ReplicatedDict, TransactionConflict
-from replidict.http.app import asgi
+from replidict.http.app import application
 from replidict.http.server import HttpServer, listening
 from tests.chaos.check_watch import Feed, Truth, Write, check_feed, check_final, check_writes
 from tests.chaos.faults import USUAL
@@ -47,7 +47,7 @@ WANTS: dict[str, Callable[[str], bool] | None] = {
 def begin(work: Work) -> None:
     d = work.d
     host, port = str(d.status().address).rsplit(":", 1)
-    HttpServer(asgi(d), listening(f"{host}:{int(port) + 1000}"), Options()).start()
+    HttpServer(application(d, None), listening(f"{host}:{int(port) + 1000}"), Options()).start()
 
     def lag() -> float:
         return work.rng.uniform(0, 4) if work.rng.random() < 0.01 else 0.0

@@ -144,7 +144,7 @@ def _of_http() -> Iterator[str]:
     http = importlib.import_module("replidict.http")
     asgi = http.asgi if hasattr(http, "asgi") else importlib.import_module("replidict.http.app").application
     with tempfile.TemporaryDirectory() as path, replidict.ReplicatedDict[Any, Any](path) as d:
-        client = TestClient(asgi(d), base_url="http://localhost")
+        client = TestClient(asgi(d, token="token"), headers={"Authorization": "Bearer token"})
         for route in client.app.routes:
             yield from (f"route {method} {route.path_format}" for method in route.methods)
         d["a"] = 1

@@ -33,6 +33,7 @@ EXPLAINED = {
     r"replidict\.errors\.(brief|counted|from_signal|ignoring|noun_for|printable|reraise_signal)\b": (
         "internal helpers, which no page has named"
     ),
+    r"^(default )?replidict\.http\.asgi:? token": "a listed break: asgi requires token=",
     r"^default .*\.transaction linearizable=False$": "a listed break: a block begins from an up-to-date copy",
     r"\.(LeaseLost|LockLost) < NotCommitted$": "a listed break: they are a NotCommitted only if they refuse a write",
 }
@@ -79,7 +80,8 @@ def breaks(release: str, now: dict[str, list[str]]) -> list[str]:
         gone = {line for line in gone if not line.startswith("metric process_")}
     found = [f"gone: {line}" for line in gone if not line.startswith("required ")]
     for name in before.keys() & now.keys():
-        found += [f"{name}: {argument}" for argument in refused(before[name], now[name])]
+        changes = [f"{name}: {argument}" for argument in refused(before[name], now[name])]
+        found += [line for line in changes if not any(re.search(each, line) for each in EXPLAINED)]
     for line in now.keys() - before.keys():
         kind, _, name = line.partition(" ")
         if (kind == "async" and name in before) or (kind == "required" and name.rpartition(" ")[0] in before):

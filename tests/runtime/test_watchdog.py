@@ -7,13 +7,12 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from starlette.testclient import TestClient
 
 from replidict import OutcomeUnknown, ReplicatedDict, StorageError
-from replidict.http import asgi
 from replidict.runtime.watchdog import INTERVAL, Sample, Watchdog
 from tests.support.clusters import timeouts_begin_when, wait_until
 from tests.support.hanging_disk import hanging_commit, hurry_watchdog
+from tests.support.http import client_of
 from tests.support.internals import copy_of
 from tests.support.processes import stop
 from tests.support.share import node_pid, open_shared
@@ -80,7 +79,7 @@ def test_a_hanging_disk_is_reported_until_it_responds(tmp_path, caplog, quick_wa
     """While the disk hangs, the log, `status`, /healthz and the metrics show it, and `backup` fails instead of waiting.
     The node recovers when the disk responds again.
     """
-    with ReplicatedDict(tmp_path / "d") as d, TestClient(asgi(d), base_url="http://localhost") as http:
+    with ReplicatedDict(tmp_path / "d") as d, client_of(d) as http:
         d["k"] = 1
         with hanging_commit(d):
             time_out_a_write(d)

@@ -7,13 +7,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from starlette.testclient import TestClient
 
 from replidict import ReplicatedDict, ReplidictError, StorageError
-from replidict.http import asgi
 from replidict.storage.lost_files import RECENT_NS, FilesLostError, OpenFiles
 from tests.support.clusters import alone, cluster, leader_of, wait_until
 from tests.support.command import stdout_of
+from tests.support.http import client_of
 from tests.support.internals import runner_of
 from tests.support.share import open_shared
 from tests.support.storage import delete_directory
@@ -101,7 +100,7 @@ def test_it_is_alive_but_not_ready(tmp_path):
     """A node whose directory was deleted passes `/healthz`, fails `/readyz` and still serves reads. A liveness probe
     must not get it killed, because its memory may hold the last copy.
     """
-    with ReplicatedDict(tmp_path / "d") as d, TestClient(asgi(d), base_url="http://localhost") as http:
+    with ReplicatedDict(tmp_path / "d") as d, client_of(d) as http:
         d["k"] = "v"
         delete_directory(tmp_path / "d")
         wait_until(lambda: d.status().read_only is not None, "it has noticed")
