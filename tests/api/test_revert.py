@@ -2,6 +2,7 @@
 
 import asyncio
 import datetime as dt
+import json
 import sys
 import threading
 import time
@@ -14,12 +15,15 @@ import pytest
 from replidict import Archive, DiskFull, HistoryLost, Options, ReadTimeout, ReplicatedDict, Reverted, StorageError
 from replidict.api.archive import reverting
 from replidict.api.internals import core_of
+from replidict.api.scheduling.records import ScheduleRecord, encode_record, records_of
 from replidict.calls import quotas
 from replidict.calls.revert import Reverting, asking
 from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.options import NO_NETWORK
 from replidict.storage.archive import restoring, value_file
 from tests.support.clusters import QUICK, alone, standing_still
+
+JSON = SimpleNamespace(encode=lambda value: json.dumps(value).encode(), decode=json.loads)
 
 
 @pytest.fixture
@@ -306,16 +310,48 @@ def test_the_present_values_are_read_a_few_at_a_time(d, now, monkeypatch):
     assert d.revert(past) == (2, 3, 1) and dict(d) == past and max(sizes) < 1_100_000
 
 
-def test_a_program_may_revert_to_the_state_of_another_cluster(d, now, tmp_path, caplog):
-    """`revert` accepts a state from another cluster, and logs a warning if that deletes keys. A state of the same
-    cluster gives no warning."""
+def test_the_state_of_another_cluster_must_be_asked_for(d, now, tmp_path):
+    """`revert` refuses a state from another cluster, also in a dry run or as `until`, unless `other_cluster=True`."""
     d["mine"] = 1
-    past = now()
+    foreign = now()
     with ReplicatedDict(tmp_path / "other", options=QUICK) as other:
-        for each in (d, other):
-            each["new"] = 2
-            each.revert(past)
-            assert dict(each) == {"mine": 1} and ("another cluster" in caplog.text) == (each is other)
+        other["new"] = 2
+        own = Archive(tmp_path / "other").at(0)
+        for past, arguments in [(foreign, {}), (foreign, {"dry_run": True}), (own, {"until": foreign})]:
+            with pytest.raises(ValueError, match=r"belongs to another cluster.*other_cluster=True"):
+                other.revert(past, **arguments)
+        assert other == {"new": 2}
+        assert asyncio.run(other.aio.revert(foreign, other_cluster=True)) == (1, 0, 1) and other == {"mine": 1}
+
+
+@pytest.mark.parametrize("has_until", [False, True])
+@pytest.mark.parametrize("codec", [DEFAULT_CODEC, JSON], ids=["default", "custom"])
+def test_a_schedule_never_goes_back(tmp_path, now, codec, has_until):
+    """An earlier record would put a job again for a due time that has had one. So a record that has advanced, is new,
+    or was deleted, stays as it is, and refuses no undo."""
+
+    def record(day):
+        due = dt.datetime(2026, 1, day, tzinfo=dt.UTC)
+        return codec.decode(encode_record(ScheduleRecord("@daily", since=due, next=due, last=due), codec))
+
+    with ReplicatedDict(tmp_path / "d", codec=codec, options=QUICK) as d:
+        records = d.sub(records_of("jobs/"))
+        records.update(advanced=record(1), running=record(1), deleted=record(1))
+        past = now()
+        records.update(advanced=record(2), running=record(2), new=record(2))
+        del records["deleted"]
+        until = now() if has_until else None
+        records["running"] = record(3)
+        assert d.revert(past, until=until) == (0, 0, 0)
+        assert records == {"advanced": record(2), "running": record(3), "new": record(2)}
+
+
+def test_a_key_that_is_only_named_like_a_schedule_is_reverted(d, now):
+    """The program's own keys may contain `.schedules/`, too."""
+    d["bus.schedules/1"] = "hourly"
+    past = now()
+    d.update({"bus.schedules/1": "never", "bus.schedules/2": "never"})
+    assert d.revert(past) == (0, 1, 1) and d == past
 
 
 @pytest.mark.parametrize(("junk", "is_destroyed"), [(2, False), (12, False), (0, True)])

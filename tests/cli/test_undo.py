@@ -5,6 +5,9 @@ import json
 import os
 import re
 import shutil
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor, wait
 from unittest.mock import Mock
 
 import pytest
@@ -14,6 +17,7 @@ from replidict import Archive, DiskFull, ReplicatedDict, StorageError
 from replidict.calls.revert import Reverting
 from replidict.cli.main import main
 from replidict.fsm.commands import Configuration
+from tests.support import serving
 from tests.support.archives import sftp_server
 from tests.support.clusters import QUICK, free_addresses, wait_until
 from tests.support.command import append_configurations, run_advice
@@ -41,7 +45,7 @@ def test_one_command_undoes_a_wrong_clear(tmp_path):
             ["20008", "set"],
             ["30001", "delete"],
         ]
-        assert "--at 30000 is the state just before" in listed.stderr
+        assert "--at 30000 --until 30001 makes `revert` undo" in listed.stderr
 
         # A dry run changes nothing. The real one brings the keys back.
         revert = ("revert", tmp_path, "--at", 30_000, "--prefix", "users/", "--timeout", 120)
@@ -74,6 +78,8 @@ def test_a_dict_without_a_network(tmp_path):
         (("revert", tmp_path / "d", "--at", "3d ago"), 1, "It has the revisions 0 to 3"),
         (("revert", tmp_path / "d", "--at", "5ms ago"), 2, "neither a revision"),
         (("revert", tmp_path / "d", "--at", 1, "--prefix", ""), 2, "--prefix is empty"),
+        (("revert", tmp_path / "d", "--at", 1, "--skip-changed"), 2, "needs --until"),
+        (("revert", tmp_path / "d", "--at", 2, "--until", 1), 2, "swap the two states"),
     ]:
         failed = run(*arguments)
         assert (failed.exit_code, message in failed.stderr) == (status, True), failed.output
@@ -335,6 +341,85 @@ def test_a_revert_that_ends_halfway_says_that_it_can_be_repeated(overwritten, mo
     assert run("revert", overwritten, "--at", 1).exit_code == 0
     with ReplicatedDict(overwritten, options=QUICK) as d:
         assert d == {"gone": 1, "changed": 1}
+
+
+@pytest.mark.slow
+def test_an_undo_shows_what_it_will_write_and_skip(overwritten):
+    """Both a dry run and a real one list the keys first. One that has changed again needs the flag that the error
+    names."""
+    write(overwritten, changed=3, later=3)
+    undo = ("revert", overwritten, "--at", 1, "--until", 3)
+    listing = "add     gone\ndelete  new\nskip    changed\n"
+    for more in ([], ["--dry-run"]):
+        refused = run(*undo, *more)
+        assert refused.exit_code == 1 and listing in refused.output and "Hint" not in refused.output
+        assert "1 key has changed again since revision 3: 'changed'" in refused.stderr
+    skipping = (*undo, refused.stderr.split()[-1])
+    summary = "the changes from revision 1 to 3: 1 added, 0 changed, 1 deleted, 1 skipped\n"
+    assert run(*skipping, "--dry-run").stdout == f"{listing}Would undo {summary}"
+    done = run(*skipping)
+    assert done.stdout == f"Undid {summary}" and listing in done.stderr and "Until:   revision 3 of" in done.stderr
+    counts = {"added": 0, "changed": 0, "deleted": 0, "skipped": 1}
+    assert json.loads(run(*skipping, "--json").stdout) == {"revision": 1, "until": 3, **counts, "dry_run": False}
+    assert Archive(overwritten).at() == {"gone": 1, "changed": 3, "later": 3}
+
+
+@pytest.mark.slow
+def test_one_command_undoes_a_mistake_while_others_write(tmp_path):
+    """In a cluster of three processes, a script deletes a tenth of the keys. They come back, and every write to the
+    same prefix that was made after the mistake stays, also during the command."""
+    expected = {f"users/{number}": number for number in range(5000)}
+    with serving.three_served_nodes(tmp_path) as (_, urls), ThreadPoolExecutor() as pool:
+        addresses = [member["address"] for member in serving.members(urls[0])]
+        with ReplicatedDict.connect(addresses, timeout=120) as d:
+            d.update(expected)
+            before = d.revision
+            for number in range(0, 5000, 1000):
+                d.delete_many([f"users/{each}" for each in range(number, number + 1000, 10)])
+            undo = ("--at", before, "--until", d.revision, "--prefix", "users/", "--timeout", 120)
+            del d["users/2"], expected["users/2"]
+            wait_until(lambda: Archive(tmp_path / "node1.replidict").at().revision == d.revision, "node 1 has it all")
+
+            command = pool.submit(serving.run, "revert", str(tmp_path / "node1.replidict"), *map(str, undo))
+            while not wait([command], timeout=0.01).done:
+                later = {"users/1": d.revision, f"users/new/{d.revision}": 0}
+                d.update(later)
+                expected |= later
+            done = command.result()
+            assert done.stdout.endswith("500 added, 0 changed, 0 deleted, 0 skipped\n"), done.stderr
+            d.barrier()
+            assert d == expected
+
+
+KILLED_AFTER_ONE_WRITE = """
+import contextlib, psutil
+from replidict.cli import undo
+from replidict.cli.main import main
+
+def progress(label):
+    return contextlib.nullcontext(lambda done: label == "Writing" and psutil.Process().kill())
+
+undo.progress = progress
+main()
+"""
+
+
+@pytest.mark.slow
+def test_an_undo_that_was_killed_is_finished_by_repeating_it(tmp_path):
+    """The keys that are back already, with their deadlines, don't count as changed again."""
+    users = {f"users/{number}": number for number in range(2500)}
+    with ReplicatedDict(tmp_path, address=free_addresses(1)[0], options=QUICK, timeout=120) as d:
+        d.set_many(users, ttl=3600)
+        before = d.revision
+        d.clear()
+        undo = ["revert", str(tmp_path), "--at", str(before), "--until", str(d.revision), "--timeout", "120"]
+        d["later"] = 1
+        killed = subprocess.run([sys.executable, "-c", KILLED_AFTER_ONE_WRITE, *undo], capture_output=True, timeout=120)
+        d.barrier()
+        assert killed.returncode != 0 and 1 < len(d) < len(users), killed.stderr
+        assert run(*undo).exit_code == 0
+        d.barrier()
+        assert d == users | {"later": 1}
 
 
 def test_the_history_needs_a_temporary_folder(tmp_path, monkeypatch):

@@ -1,0 +1,298 @@
+"""`revert` with `until` undoes only what changed between two states."""
+
+import asyncio
+import time
+from dataclasses import replace
+from random import Random
+from types import SimpleNamespace
+from typing import NamedTuple
+from unittest.mock import Mock
+
+import pytest
+
+from replidict import Archive, ReplicatedDict
+from replidict.api.archive import reverting
+from replidict.api.internals import core_of
+from replidict.fsm.values.codec import decode_key
+from replidict.runtime.progress import no_progress
+from tests.support import tiers
+from tests.support.clusters import MAIN_KINDS, QUICK, alone, wait_until
+
+
+@pytest.fixture
+def now(tmp_path):
+    """A function that reads a state of the dict from its directory: `now()` is the latest."""
+    return Archive(tmp_path / "d").at
+
+
+def undo_disturbed(view, past, until, meanwhile, skip_changed=False):
+    """Undo, and call `meanwhile` after the keys were compared, and before they are written."""
+    core = core_of(view)
+    plan = reverting(core, past, until, skip_changed)
+    core.run(plan.compare, 60)
+    meanwhile()
+    return core.run(plan.write, 60, no_progress)
+
+
+@pytest.mark.parametrize("kind", MAIN_KINDS)
+def test_only_the_mistake_is_undone(tmp_path, now, kind):
+    """Later writes stay, such as a revocation, and so do the changes outside the sub-dict."""
+    with alone(tmp_path / "d", kind, options=QUICK, timeout=60.0) as d:
+        keys = d.sub("keys/")
+        keys.update(gone="read", broken="read", leaked="admin")
+        past = now()
+        del keys["gone"]
+        d.update({"keys/broken": "?", "keys/stray": "?", "outside": 1})
+        until = now()
+        del keys["leaked"]
+        revision = keys.set("new", "read")
+        assert keys.revert(past, until=until, dry_run=True) == (1, 1, 1) and d.revision == revision
+        assert asyncio.run(keys.aio.revert(past, until=until)) == (1, 1, 1)
+        assert dict(keys) == {"gone": "read", "broken": "read", "new": "read"} and d["outside"] == 1
+
+
+LATER_CHANGES = {
+    "written": lambda d: d.set("k", "good"),
+    "same value": lambda d: d.set("k", "bad"),
+    "deleted": lambda d: d.delete("k"),
+    "deadline": lambda d: d.expire("k", 600),
+    "lease": lambda d: d.set("k", "good", lease=d.lease(600)),
+}
+
+
+@pytest.mark.parametrize("is_during_the_call", [False, True])
+@pytest.mark.parametrize("skip_changed", [False, True])
+@pytest.mark.parametrize("change", LATER_CHANGES.values(), ids=LATER_CHANGES)
+def test_a_key_that_has_changed_again_is_never_overwritten(d, now, change, skip_changed, is_during_the_call):
+    """The undo is refused, or leaves that key alone with `skip_changed=True`."""
+    d.update(k="old", other="old")
+    d.update(k="bad", other="bad")
+    past, until = now(1), now(2)
+    seen = []
+
+    def change_again():
+        change(d)
+        seen.append(d.snapshot())
+
+    def undo():
+        if is_during_the_call:
+            return undo_disturbed(d, past, until, change_again, skip_changed)
+        change_again()
+        return d.revert(past, until=until, skip_changed=skip_changed)
+
+    if skip_changed:
+        result = undo()
+        assert (result, result.skipped) == ((0, 1, 0), 1) and d.snapshot() == seen[0] | {"other": "old"}
+    else:
+        with pytest.raises(ValueError, match=r"1 key has changed again since revision 2: 'k'\. .* skip_changed=True"):
+            undo()
+        assert d.snapshot() == seen[0]
+
+
+def test_an_undo_works_below_feature_level_8(tmp_path, now):
+    """It needs no command that the previous release lacks, and still keeps a write that comes during the call."""
+    with ReplicatedDict(tmp_path / "d", options=replace(QUICK, max_feature_level=7)) as d:
+        d.update(a=1, b=1)
+        d.update(a=2, b=2)
+        result = undo_disturbed(d, now(1), now(2), lambda: d.set("a", 3), skip_changed=True)
+        assert result.skipped == 1 and d == {"a": 3, "b": 1}
+
+
+def test_two_undos_at_once_both_succeed(d, now):
+    """A key that gets its earlier state during the call doesn't count as changed."""
+    d.set_many({"a": 1, "b": 1}, ttl=600)
+    d.clear()
+    past, until = now(1), now(2)
+    result = undo_disturbed(d, past, until, lambda: d.revert(past, until=until))
+    assert (result, result.skipped) == ((0, 0, 0), 0) and d == {"a": 1, "b": 1}
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_a_refusal_names_ten_keys_and_the_total(d, now, dry_run):
+    """A dry run is refused like the real one."""
+    d.update(dict.fromkeys(range(1500), "bad"))
+    until = now()
+    d.update(dict.fromkeys(range(1500), "good"))
+    with pytest.raises(ValueError, match=r"^1,500 keys have .*: 0, 1, 2, 3, 4, 5, 6, 7, 8, 9 and 1,490 more\. "):
+        d.revert(now(0), until=until, dry_run=dry_run)
+
+
+def test_keys_that_an_undo_would_not_write_refuse_nothing(d, now, monkeypatch):
+    """A session has expired by itself and was created again, and a running process keeps updating its key."""
+    with d.lease(600) as lease:
+        d.set("session", 1, ttl=600)
+        d.set("service", 1, lease=lease)
+        d["k"] = 1
+        past = now()
+        d.delete_many(["session", "k"])
+        d.set("service", 2, lease=lease)
+        until = now()
+        d["session"] = 3
+        d.set("service", 3, lease=lease)
+        monkeypatch.setattr("replidict.api.archive.time", SimpleNamespace(time=lambda: time.time() + 1000))
+        assert d.revert(past, until=until) == (1, 0, 0) and d == {"session": 3, "service": 3, "k": 1}
+
+
+def test_deleted_jobs_come_back_beside_later_ones(d, now):
+    """They keep their priority, and a job that was put after the mistake stays."""
+    jobs = d.queue("jobs/")
+    jobs.put("lost", priority=2)
+    past = now()
+    d.clear()
+    until = now()
+    jobs.put("later", priority=1)
+    assert d.revert(past, until=until) == (1, 0, 0)
+    assert {job.value: job.priority for job in jobs.scan()} == {"lost": 2, "later": 1}
+
+
+def test_slips_are_refused(d, now):
+    """Swapped states, a revision in place of a state, and `skip_changed` without `until` change nothing."""
+    d["k"] = 1
+    with pytest.raises(ValueError, match="swap"):
+        d.revert(now(1), until=now(0))
+    with pytest.raises(TypeError, match=r"until= needs what Archive\.at returns"):
+        d.revert(now(0), until=1)
+    with pytest.raises(ValueError, match="needs until="):
+        d.revert(now(0), skip_changed=True)
+    assert d == {"k": 1}
+
+
+def test_the_result_is_three_numbers_and_shows_what_was_skipped(d, now):
+    """Programs unpack and compare the result, so `skipped` is no part of the tuple."""
+    d["k"] = 1
+    d["k"] = 2
+    result = d.revert(now(0), until=now(1), skip_changed=True)
+    assert [*result] == [0, 0, 0] and repr(result) == "Reverted(added=0, changed=0, deleted=0, skipped=1)"
+
+
+# -- random histories -------------------------------------------------------------------------------------------------
+
+
+class Stored(NamedTuple):
+    """A key of the model."""
+
+    value: int
+    ttl: int | None
+    write: int
+    """The number of the step that has written the key."""
+
+
+def visible(stored):
+    """Return what a program can see of a key, which may be absent."""
+    return stored and (stored.value, stored.ttl)
+
+
+class Model:
+    """Makes random changes to a dict, and the same ones to a plain `dict`."""
+
+    KEYS = ("a", "b", "c", "d", "e", "f", 7, (8,))
+
+    def __init__(self, d, seed):
+        self.d = d
+        self.random = Random(seed)
+        self.keys = {}
+        self.steps = 0
+
+    def change(self, most):
+        for _ in range(self.random.randint(0, most)):
+            self.steps += 1
+            step = self.random.choice([self.set, self.set, self.delete, self.expire, self.transact, self.let_expire])
+            step(self.random.choice(self.KEYS))
+
+    def random_ttl(self):
+        """No two steps choose the same ttl, and none ends during the test."""
+        return self.random.choice([None, None, 10_000 * self.steps])
+
+    def set(self, key, target=None):
+        self.keys[key] = stored = Stored(self.random.randrange(2), self.random_ttl(), self.steps)
+        (self.d if target is None else target).set(key, stored.value, ttl=stored.ttl)
+
+    def delete(self, key, target=None):
+        self.keys.pop(key, None)
+        (self.d if target is None else target).pop(key, None)
+
+    def expire(self, key):
+        if key in self.keys:
+            self.keys[key] = self.keys[key]._replace(ttl=self.random_ttl())
+            self.d.expire(key, self.keys[key].ttl)
+
+    def let_expire(self, key):
+        self.keys.pop(key, None)
+        revision = self.d.set(key, 0, ttl=0.001)
+        wait_until(lambda: self.d.revision > revision, "the key has expired")
+
+    def transact(self, _):
+        with self.d.transaction() as t:
+            for key in self.random.sample(self.KEYS, 3):
+                self.random.choice([self.set, self.delete])(key, t)
+
+    def mark(self):
+        """Return the present revision and keys. The writes that follow keep later `expire` calls out of that state."""
+        revision = self.d.revision
+        self.d["mark"] = None
+        del self.d["mark"]
+        return revision, self.keys.copy()
+
+    def assert_matches(self):
+        found = {key: (value, (ttl := self.d.ttl(key)) and round(ttl, -4)) for key, value in self.d.items()}
+        assert found == {key: visible(stored) for key, stored in self.keys.items()}
+
+
+class Interrupted(Exception):
+    """Ends an undo between two of its commands."""
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 60 * tiers.EFFORT))])
+def test_an_undo_does_what_a_plain_model_does(d, now, monkeypatch, seed):
+    """A random mistake is followed by random writes. The undo is interrupted, and repeated while others write."""
+    monkeypatch.setattr("replidict.calls.revert.KEYS_AT_ONCE", 1)
+    monkeypatch.setattr("replidict.calls.revert.SLACK_MS", 600_000)  # the machine may be slow
+    model = Model(d, seed)
+    model.change(16)
+    first, before = model.mark()
+    model.change(8)
+    last, after = model.mark()
+    model.change(4)
+    past, until = now(first), now(last)
+    mistaken = [key for key in Model.KEYS if visible(before.get(key)) != visible(after.get(key))]
+
+    def still_to_undo():
+        """Return the keys that an undo should write, and those that it should skip."""
+        wrong = {key for key in mistaken if visible(model.keys.get(key)) != visible(before.get(key))}
+        changed_again = {key for key in wrong if model.keys.get(key) != after.get(key)}
+        return wrong - changed_again, changed_again
+
+    def put_back(keys):
+        for key in keys:
+            model.keys.pop(key, None)
+            if key in before:
+                model.keys[key] = before[key]._replace(write=-1)
+
+    # Without `skip_changed`, a single key that has changed again refuses everything.
+    undoable, changed_again = still_to_undo()
+    if changed_again:
+        with pytest.raises(ValueError, match=f"^{len(changed_again)} keys? ha"):
+            d.revert(past, until=until)
+        model.assert_matches()
+
+    # The first attempt ends after one key.
+    if undoable:
+        core = core_of(d)
+        plan = reverting(core, past, until, skip_changed=True)
+        core.run(plan.compare, 60)
+        with pytest.raises(Interrupted):
+            core.run(plan.write, 60, Mock(side_effect=Interrupted))
+        put_back([decode_key(plan.differences[0].key)])
+        model.assert_matches()
+
+    # The second one does the rest, except for the keys that others change while it runs.
+    planned, changed_again = still_to_undo()
+    result = undo_disturbed(d, past, until, lambda: model.change(2), skip_changed=True)
+    undoable, changed_later = still_to_undo()
+    written = planned & undoable
+    added = written - model.keys.keys()
+    deleted = written - before.keys()
+    assert result == (len(added), len(written - added - deleted), len(deleted))
+    assert result.skipped == len(changed_again | (planned & changed_later))
+    put_back(written)
+    model.assert_matches()
