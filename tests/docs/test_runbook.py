@@ -171,6 +171,20 @@ def test_the_archive_is_restored(machines, tmp_path):
     assert_healthy(machines)
 
 
+def test_a_mistake_is_undone(machines):
+    """The steps bring a deleted key back, and a later write under the same prefix stays."""
+    heading = "Undo a mistake"
+    a = machines[0]
+    start_cluster(machines)
+    a.run("replidict set users/ada pro && replidict delete users/ada && replidict set users/eve free")
+    wait_for_output(a, "replidict history node --prefix users/", "users/eve")
+    [revision] = re.findall(r"(\d+) .* delete ", a.paste(heading, 1, PREFIX="users/"))
+    placeholders = {"BEFORE": str(int(revision) - 1), "LAST": revision, "PREFIX": "users/"}
+    assert "Would undo" in a.paste(heading, 2, **placeholders)
+    a.paste(heading, 2, **placeholders, **{"--dry-run": ""})
+    assert a.run("replidict get users/ada; replidict get users/eve") == "pro\nfree\n"
+
+
 def test_keys_come_back_from_a_backup(machines):
     """The command on the page changes nothing until `--dry-run` is left out."""
     heading = "Get keys back from a backup"
