@@ -119,7 +119,7 @@ NAMING = {
     "ReplicatedDict.set_many": (WRITES, lambda d, k: d.set_many({k: 2}, ttl=600)),
     "ReplicatedDict.delete_many": (WRITES, lambda d, k: d.delete_many([k])),
     "ReplicatedDict.clear": (WRITES, lambda d, k: d.sub(k).clear()),
-    "ReplicatedDict.revert": (WRITES, lambda d, k: d.sub(k + "/old").revert(past_with(k + "/old"))),
+    "ReplicatedDict.revert": (WRITES, lambda d, k: d.sub(k + "/old").revert(past_with(k + "/old"), other_cluster=True)),
     "ReplicatedDict.lease": (WRITES, with_lease),
     "ReplicatedDict.register": (WRITES, lambda d, k: inside(d.register(k, 2), lambda entry: entry.update(3))),
     "ReplicatedDict.lock": (WRITES, lambda d, k: inside(d.lock(k), lambda held: d.set("own/x", 1, fence=held))),
