@@ -10,14 +10,14 @@ import time
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import IO
+from typing import IO, Literal
 
 import click
 import msgspec
 
 from replidict.cli.connecting import connect_without_copy
-from replidict.cli.formats.detection import FORMATS, read_entries, read_table
-from replidict.cli.formats.input_limits import check_size, encode_within, long_ints
+from replidict.cli.formats.detection import FORMATS, Reading, read_entries
+from replidict.cli.formats.input_limits import check_size, encode_within, long_ints, longest_entry
 from replidict.cli.formats.json_files import duplicate_key
 from replidict.cli.formats.source import FileEntry, InvalidFile, read_chunks
 from replidict.cli.formats.sqlite_tables import is_database, open_table
@@ -40,6 +40,7 @@ from replidict.fsm.queues import is_numbered
 from replidict.fsm.values.codec import decode, encode_key
 from replidict.fsm.values.equality import canonical_key
 from replidict.messages import client_messages as msg
+from replidict.runtime.wall_times import is_unset
 from replidict.text import brief, counted, printable
 
 ROWS = 1000
@@ -54,12 +55,18 @@ BATCH_BYTES = 256 * 1024
 class Checked:
     """Entries that are ready to be written, in order. If there are many, they spill to a temporary file."""
 
-    def __init__(self) -> None:
+    def __init__(self, count_downtime: bool = True) -> None:
+        """With `count_downtime`, the time since the export is taken off each ttl and each job's delay."""
         # If the name is empty, SQLite creates a private temporary file, and deletes it when the connection is closed.
         self._db = sqlite3.connect("", isolation_level=None)
         self._db.execute("PRAGMA journal_mode = OFF")
-        self._db.execute("CREATE TABLE entry(line INT, hash INT, key BLOB, value BLOB, ttl REAL, numbered, job, wall)")
+        self._db.execute(
+            "CREATE TABLE entry(line INT, hash INT, key BLOB, value BLOB, ttl REAL, numbered, job, wall, exported_at)"
+        )
+        self._count_downtime = count_downtime
         self.count = 0
+        self.expired = 0
+        """How many entries were left out, because their ttl has run out since the export."""
 
     def close(self) -> None:
         """Remove the temporary file."""
@@ -71,15 +78,25 @@ class Checked:
         self._db.execute("BEGIN")
         for entry in entries:
             key, value = _encoded(entry, prefix, limits)
+            if entry.ttl is not None and entry.ttl <= self._seconds_since(entry.exported_at):
+                self.expired += 1
+                continue
             canonical = canonical_key(key)
             job = entry.job and msgspec.msgpack.encode(entry.job)
             row = (entry.line, hash(canonical), key, value, entry.ttl, is_numbered(canonical), job, entry.wall_ms)
-            self._db.execute("INSERT INTO entry VALUES (?, ?, ?, ?, ?, ?, ?, ?)", row)
+            self._db.execute("INSERT INTO entry VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", (*row, entry.exported_at))
             self.count += 1
             if self.count % ROWS == 0:
                 yield
         self._db.execute("COMMIT")
         self._refuse_repeated()
+
+    def _seconds_since(self, exported_at: float | None) -> float:
+        """Return how long ago an entry was exported, or 0 if that is unknown or doesn't count."""
+        if exported_at is None or not self._count_downtime:
+            return 0.0
+        now = time.time()
+        return 0.0 if is_unset(exported_at, now) else max(now - exported_at, 0.0)
 
     def _refuse_repeated(self) -> None:
         """Raise `InvalidFile` if a key occurs twice."""
@@ -120,11 +137,15 @@ class Checked:
 
     def _entries(self, only_numbered: bool) -> Iterator[msg.EncodedEntry]:
         where = "WHERE numbered" if only_numbered else ""
-        rows = self._db.execute(f"SELECT key, value, ttl, job, wall FROM entry {where} ORDER BY rowid")
-        for key, value, ttl, encoded_job, wall_ms in rows:
-            if wall_ms:  # so that the dict removes the entry at its deadline
-                ttl = max(min(ttl, wall_ms / 1000 - time.time()), 0.001)
+        rows = self._db.execute(f"SELECT key, value, ttl, job, wall, exported_at FROM entry {where} ORDER BY rowid")
+        for key, value, ttl, encoded_job, wall_ms, exported_at in rows:
+            passed = self._seconds_since(exported_at)
+            if ttl is not None:
+                until_deadline = wall_ms / 1000 - time.time() if wall_ms else ttl
+                ttl = max(min(ttl - passed, until_deadline), 0.001)
             job = encoded_job and msgspec.msgpack.decode(encoded_job, type=msg.JobDetails)
+            if job and passed:
+                job = msgspec.structs.replace(job, delay=max(job.delay - passed, 0.0))
             yield msg.EncodedEntry(key, value, ttl, job, wall_ms)
 
 
@@ -152,11 +173,16 @@ def _encoding(name: str) -> str:
 @click.option("--prefix", type=utf8, default="", metavar="P", help="Add this prefix to each key.")
 @click.option(
     "--format", "file_format", type=click.Choice(FORMATS), metavar="NAME",
-    help="json, toml, env, etcd or consul.  [default: detect]",
+    help="json, csv (also for TSV), toml, env, etcd or consul.  [default: by the file's name, or else json]",
 )  # fmt: skip
 @click.option("--key", type=utf8, metavar="COLUMN", help="The keys' column in CSV, TSV or JSON records.")
 @click.option("--table", type=utf8, metavar="NAME", help="Read this table of a SQLite file.")
 @click.option("--encoding", type=_encoding, metavar="NAME", help="The file's encoding, such as cp1252, if not Unicode.")
+@click.option("--leased", type=click.Choice(["keep", "skip"]), help="Keep etcd's leased keys for good, or skip them.")
+@click.option(
+    "--count-downtime/--no-count-downtime", default=True,
+    help="Whether the time since the export counts against each ttl. By default, it does.",
+)  # fmt: skip
 @as_json_option
 @node_options
 def import_file(
@@ -166,6 +192,8 @@ def import_file(
     key: str | None,
     table: str | None,
     encoding: str | None,
+    leased: Literal["keep", "skip"] | None,
+    count_downtime: bool,
     as_json: bool,
     node: str,
     timeout: float,
@@ -179,8 +207,6 @@ def import_file(
     name = "standard input" if file == "-" else printable(click.format_filename(file), 4096)
     if file == "-" and sys.stdin is None:
         raise click.UsageError("standard input is closed: give a file")
-    if key is not None and file_format is not None:
-        raise click.UsageError("--key detects CSV, TSV and JSON records without --format: give only one of them")
     if table is not None and file == "-":
         raise click.UsageError("--table can't read standard input: give the database's file")
     is_table = table is not None or (file != "-" and is_database(Path(file)))
@@ -189,7 +215,7 @@ def import_file(
     connect = connector(node, timeout, protection)
     with connect() as client:
         limits = client.request(msg.GetLimitsRequest)
-    with closing(Checked()) as checked:
+    with closing(Checked(count_downtime)) as checked:
         try:
             if is_table:
                 with open_table(Path(file), table, key) as source, long_ints():
@@ -198,10 +224,8 @@ def import_file(
                     _check(checked.add(source.entries(text_keys=bool(prefix)), prefix, limits), source.done)
             else:
                 with click.open_file(file, "rb") as stream, long_ints():
-                    if key is None:
-                        entries = read_entries(stream, limits, file, file_format, encoding)
-                    else:
-                        entries = read_table(read_chunks(stream, encoding), limits, key, hint, text_keys=bool(prefix))
+                    how = Reading(file, file_format, key, text_keys=bool(prefix), leased=leased)
+                    entries = read_entries(read_chunks(stream, encoding), longest_entry(limits), how)
                     _check(checked.add(entries, prefix, limits), _position_in(stream))
         except MemoryError as error:
             raise Failure(f"{name}: not enough memory to read it: split it. Nothing was changed") from error
@@ -216,6 +240,11 @@ def import_file(
                 reporting_evictions(d, "import", checked.has_key_under, timeout),
             ):
                 revision = _write(client, checked)
+            if checked.expired:
+                hint(
+                    f"{counted(checked.expired, 'key has', 'keys have')} expired since the export. To import such "
+                    "keys with the ttl that they had then, repeat this with --no-count-downtime"
+                )
             result: dict[str, object] = {"keys": checked.count, "revision": revision}
             print_result(as_json, result, f"{name}: {counted(checked.count, 'key')}, revision {revision}")
 

@@ -18,10 +18,10 @@ from dotenv import dotenv_values
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from replidict.cli.formats.detection import FORMATS, read_entries
+from replidict.cli.formats.detection import FORMATS, Reading, read_entries
 from replidict.cli.formats.exports import BEGIN, END, from_line, line_of
-from replidict.cli.formats.input_limits import long_ints
-from replidict.cli.formats.source import CHUNK, InvalidFile
+from replidict.cli.formats.input_limits import long_ints, longest_entry
+from replidict.cli.formats.source import CHUNK, InvalidFile, read_chunks
 from replidict.cli.formats.tagged import from_tagged, to_tagged
 from replidict.cli.import_file import Checked
 from replidict.fsm.values.codec import decode, encode
@@ -31,18 +31,22 @@ from tests.support.values import exactly_equal, keys, values
 LIMITS = msg.LimitsAnswer(1, 1000, 10_000)
 
 
-def read(data: bytes | str, name: str = "-", file_format: str | None = None) -> list[tuple[Any, Any, float | None]]:
-    """The keys, values and ttls that `import` would write, in order."""
+def entries_of(data: bytes | str, name: str = "-", file_format: str | None = None, **how: Any):
     file = io.BytesIO(data.encode() if isinstance(data, str) else data)
+    return read_entries(read_chunks(file), longest_entry(LIMITS), Reading(name, file_format, **how))
+
+
+def read(*arguments: Any, **how: Any) -> list[tuple[Any, Any, float | None]]:
+    """The keys, values and ttls that `import` would write, in order."""
     with closing(Checked()) as checked, long_ints():
-        for _ in checked.add(read_entries(file, LIMITS, name, file_format), "", LIMITS):
+        for _ in checked.add(entries_of(*arguments, **how), "", LIMITS):
             pass
         found = [entry for batch in checked.batches() for entry in batch]
     return [(decode(entry.key), decode(entry.value or b""), entry.ttl) for entry in found]
 
 
-def read_dict(*arguments):
-    return {key: value for key, value, _ in read(*arguments)}
+def read_dict(*arguments, **how):
+    return {key: value for key, value, _ in read(*arguments, **how)}
 
 
 @pytest.mark.slow
@@ -69,7 +73,8 @@ ttls = st.none() | st.floats(0.001, 1e9)
 @given(st.dictionaries(keys, st.tuples(values, ttls), max_size=8))
 def test_an_export_gives_back_an_equal_dict(entries: dict[Any, tuple[Any, float | None]]) -> None:
     """Keys and values of all types come back, in the same order and with their ttl."""
-    lines = [line_of(msg.EncodedEntry(encode(key), encode(value), ttl)) for key, (value, ttl) in entries.items()]
+    encoded = [msg.EncodedEntry(encode(key), encode(value), ttl) for key, (value, ttl) in entries.items()]
+    lines = [line_of(entry, time.time() + 3600) for entry in encoded]
     found = read("\n".join([json.dumps(BEGIN), *lines, json.dumps(END)]).encode())
     assert exactly_equal(found, [(key, value, ttl) for key, (value, ttl) in entries.items()])
 
@@ -87,9 +92,7 @@ CLEAN = [("title", "Grüße", None), ("smtp", {"port": 25}, None), ("big", 90071
         SETTINGS.encode("utf-16-le"),
         SETTINGS.replace("\n", "\r\n").encode("utf-16-be"),
         SETTINGS.replace("\n", "\r").encode(),
-        SETTINGS.replace("3\n}", "3,\n}\n\n").replace("25}", "25, }").encode(),
         '{"title": "Grüße", "smtp": {"port": 25}}\n\n{"big": 9007199254740993}'.encode(),
-        'title = "Grüße"\r\nsmtp.port = 25\r\nbig = 9007199254740993'.encode("utf-8-sig"),
     ],
 )
 def test_settings_as_they_are_saved(data: bytes) -> None:
@@ -97,20 +100,26 @@ def test_settings_as_they_are_saved(data: bytes) -> None:
     assert read(data) == CLEAN
 
 
+def test_toml_as_windows_saves_it() -> None:
+    """A TOML file may have a byte order mark and CR LF, and its suffix may be in capitals."""
+    data = 'title = "Grüße"\r\nsmtp.port = 25\r\nbig = 9007199254740993'.encode("utf-8-sig")
+    assert read(data, "APP.TOML") == CLEAN
+
+
 @pytest.mark.slow
 def test_many_objects_take_linear_time() -> None:
     """A file with 100,000 objects, one on each line, is read in about a second, not in half a minute."""
     data = b"".join(b'{"%d": 1}\n' % number for number in range(100_000))
     began = time.thread_time()
-    assert [entry.line for entry in read_entries(io.BytesIO(data), LIMITS)] == [*range(1, 100_001)]
+    assert [entry.line for entry in entries_of(data)] == [*range(1, 100_001)]
     assert time.thread_time() - began < 10
 
 
 def test_values_that_json_has_no_name_for() -> None:
     """`import` reads NaN and infinity as Python writes them in JSON, and the dates and floats of TOML."""
     assert exactly_equal(read(b'{"a": NaN, "b": -Infinity}'), [("a", math.nan, None), ("b", -math.inf, None)])
-    assert read(b"a = inf\nb = 2026-12-24") == [("a", math.inf, None), ("b", dt.date(2026, 12, 24), None)]
-    assert read(b"a = 1_000.0e20\nb = 1e23") == [("a", 1e23, None), ("b", 1e23, None)]
+    assert read(b"a = inf\nb = 2026-12-24", "a.toml") == [("a", math.inf, None), ("b", dt.date(2026, 12, 24), None)]
+    assert read(b"a = 1_000.0e20\nb = 1e23", "a.toml") == [("a", 1e23, None), ("b", 1e23, None)]
 
 
 EXPORT = '{"replidict_export": 1}\n{"key": "a", "value": 1}\n%s\n{"replidict_export": "end"}\n'
@@ -122,22 +131,23 @@ EXPORT = '{"replidict_export": 1}\n{"key": "a", "value": 1}\n%s\n{"replidict_exp
         ("", "it is empty"),
         ('{"a": 1,\n"title": "Grüße"}'.encode("cp1252"), "line 2: .* is not UTF-8: save the file as UTF-8"),
         (SETTINGS.encode("utf-16")[:-1], "save the file as UTF-8"),
-        (pickle.dumps({"a": 1}), "this is a pickle: save what is in it as JSON"),
-        ('{"a": 1,\n "b": {"c": 1,\n "c": 2}}', "line 3: duplicate key 'c', first used on line 2"),
+        (pickle.dumps({"a": 1}), "the file is binary"),
+        ('{"a": 1,\n "b": {"c": 1,\n "c": 2}}', "^the key 'c' occurs twice in one object"),
         ('{"a": 1}\n{"b": 1}\n{"a": 2}', "line 3: duplicate key 'a', first used on line 1$"),
         ('{"id": 1}\n{"a": 1, "id": 2}', "line 2: duplicate key 'id', first used on line 1. If .* pass --key FIELD"),
-        ('{"a": 1,\n "b": 1e999}', "line 2: 1e999 can't be stored exactly as a float"),
-        ('{"a": 9007199254740993.0}', "line 1: 9007199254740993.0 can't be stored exactly as a float"),
-        ('{"a": 1e-400}', "line 1: 1e-400 can't be stored exactly as a float"),
-        ("a = 1\nb = 1e999", "line 2: 1e999 can't be stored exactly as a float"),
-        ('{"a": 1,\n "b" 2}', "line 2: Expecting ':' delimiter: '2}'"),
+        ('{"a": 1,\n "b": 1e999}', "^'1e999' is too large for a float"),
+        ('{"a": 1}\n{"b": 1e999}', "line 2: '1e999' is too large for a float"),
+        ('{"a": 9007199254740993.0}', "'9007199254740993.0' can't be stored exactly as a float"),
+        ('{"a": 1e-400}', "'1e-400' can't be stored exactly as a float"),
+        ('{"a": 1,\n "b": [2,]}', "line 2: .* no comma before a closing bracket"),
+        ('{"a": 1,\n "b" 2}', "line 2: it is not valid JSON. Expecting ':' delimiter: '2}'"),
         ('{"a": 1}\n[2]', "line 2: \\[2\\] is not a JSON object"),
-        ('{"a": ' + "[" * 100_000, "line 1: it is nested too deeply"),
+        ('{"a": ' + "[" * 100_000, "it is nested too deeply"),
         ('{"a": ' + "[" * 99 + "]" * 99 + "}", "line 1: 'a': can't store the part at .*: it is nested more than"),
-        ("a: 1\nb: 2", "this looks like YAML, .*line 1"),
+        ("a: 1\nb: 2", "line 1: it is not valid JSON.* pass --format"),
         ('[{"a": 1}]', "it is a JSON list.* pass --key FIELD$"),
         ('[{"key": "a", "value": "aGk="}]', "it is a JSON list.* pass --key FIELD.* pass --format consul instead$"),
-        ('\n// settings\n{"a": 1}', "line 2: '// settings' is a comment"),
+        ('\n// settings\n{"a": 1}', "line 2: .*'// settings'. JSON has no comments"),
         ('{"a": "' + "x" * 20_000 + '"}', "line 1: 'a': the value has 20,003 bytes, and the node takes 10,000"),
         (EXPORT % '{"key": "a", "value": 2}', "line 3: duplicate key 'a', first used on line 2"),
         (
@@ -148,12 +158,13 @@ EXPORT = '{"replidict_export": 1}\n{"key": "a", "value": 1}\n%s\n{"replidict_exp
         ("\n".join(sorted((EXPORT % '{"key": "b", "value": 1}').splitlines())), "line 3: .* in another order"),
         (EXPORT % '{"key": "b"}', "line 3: an entry must have a key and a value"),
         (EXPORT % '{"key": "b", "value": 1, "ttl": 0}', "line 3: ttl must be a number of seconds above 0"),
+        (EXPORT % '{"key": "b", "value": 1, "ttl": 1, "exported_at": NaN}', "line 3: exported_at must be a Unix time"),
         (EXPORT % '{"key": "b", "value": {"$date": "soon"}}', "line 3: 'soon' is not a valid date"),
         (EXPORT % '{"key": "b", "value": {"$time": 5}}', "line 3: 5 is not a valid time"),
         (EXPORT % '{"key": "b", "value": {"$time": "10:00[No/Where]"}}', "line 3: .* not a valid time: .*No/Where"),
         (EXPORT % '{"key": "b", "value": {"$colour": "red"}}', "line 3: unknown type \\$colour"),
         (EXPORT % '{"key": [1], "value": 2}', "line 3: .*a key can't hold a list"),
-        (EXPORT % '{"key": "b', "line 3: it is cut off: "),
+        (EXPORT % '{"key": "b', "line 3: it is not valid JSON. Unterminated string"),
         (EXPORT.replace(": ", ":\n") % "", "line 1: each entry of an export needs a line of its own"),
         ((EXPORT % "").replace('t": 1', 't": 2'), "line 1: a later release wrote this export"),
         (
@@ -189,7 +200,7 @@ def test_a_long_string_takes_little_memory() -> None:
     text = json.dumps({"a": "\n" * 500_000}).encode()
     tracemalloc.start()
     try:
-        assert len(list(read_entries(io.BytesIO(text), LIMITS))) == 1
+        assert len(list(entries_of(text))) == 1
         assert tracemalloc.get_traced_memory()[1] < 15 * len(text)
     finally:
         tracemalloc.stop()
@@ -278,7 +289,7 @@ DOTENV_VALUES = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("name", [".env", "conf/app.env", ".env.local", "PROD.ENV", "-"])
+@pytest.mark.parametrize("name", [".env", "conf/app.env", ".env.local", "PROD.ENV"])
 def test_a_dotenv_file(name):
     """`import` reads each value of a .env file as the same string that python-dotenv reads, whatever the file's
     encoding and line endings."""
@@ -321,51 +332,57 @@ def test_an_invalid_dotenv_file(text, why):
 @pytest.mark.parametrize(
     ("name", "text", "why"),
     [
-        ("app.ini", "[app]\nversion = 2.10\n", "this is an INI file"),
-        ("app.ini", '[app]\npath = "C:\\temp"\n', "this is an INI file"),
-        ("app.properties", "app.port=25\n", "this is a properties file"),
-        ("app.properties", 'name="shop"\n', "this is a properties file"),
-        ("app.yaml", "name: shop\n", "this is YAML"),
+        ("app.ini", "[app]\nversion = 2.10\n", "not valid JSON.* pass --format"),
+        ("app.properties", "app.port=25\n", "not valid JSON.* pass --format"),
+        ("app.yaml", "name: shop\n", "not valid JSON.* or convert it"),
+        ("-", "PORT = 25\n", "not valid JSON.* pass --format csv, toml or env"),
+        ("-", "key,value\na,1\n", "not valid JSON.* pass --format csv"),
+        ("shop.csv", "key,value\na,1\n", "a table needs --key"),
         ("admins.json", '["alice"]\n', "it is a JSON list"),
         ("-", '[["alice"]]', "it is a JSON list"),
-        ("-", '["alice", "bob"]', "it is a JSON list"),
-        ("-", '["alice", "bo', "the JSON is cut off"),
-        ("-", 'NAME="shop"\nPYTHON=3.11\n', "line 2: .* pass --format toml or --format env"),
-        ("-", "phone=+4930123456\n", "line 1: .* pass --format toml or --format env"),
-        ("setup.cfg", "[app]\nversion = 2.10\n", "line 2: .* INI .* pass --format"),
-        ("-", "; settings\n[app]\nname = shop\n", "this looks like an INI file"),
-        ("-", "app.name=shop\n", "this looks like a properties file"),
-        ("-", "key,value\na,1\n", "this looks like CSV, which needs --key"),
-        ("-", '<?xml version="1.0"?>\n<a/>', "this looks like XML"),
-        ("-", '{"action": "get", "node": {"key": "/a", "value": "1"}}', "etcd's v2 API"),
-        ("-", '{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {}, "data": {"a": "1"}}', "Kubernetes"),
-        ("-", '{"Parameters": [{"Name": "a", "Value": "1"}]}', "AWS Parameter Store"),
+        ("-", '["alice", "bob"', "the JSON is cut off"),
+        ("app.json", '```json\n{"a": 1}\n```\n', "line 1: it is not valid JSON.* no code fence, .* bracket$"),
+        ("app.json", "port = 25", "not valid JSON"),
+        ("app.env", '{"port": 25}', "must have the form NAME=value"),
+        ("app.toml", '{"port": 25}', "not valid TOML"),
+        ("app.toml", "a = 1\nb = 1e999", "'1e999' is too large for a float"),
     ],
 )
-def test_another_format_is_refused_by_name(name, text, why):
+def test_the_format_is_not_guessed_from_the_content(name, text, why):
+    """A file must have the format that its name says, and otherwise be JSON."""
     with pytest.raises(InvalidFile, match=why):
         read(text, name)
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "expected"),
+    ("name", "file_format", "text", "expected"),
     [
-        ("app.toml", "PYTHON=3.10", {"PYTHON": 3.1}),
-        (".env.toml", '["alice"]', {"alice": {}}),
-        ("env.conf", "port=25\nratio=1.0", {"port": 25, "ratio": 1.0}),
-        ("-", '[app]\nname = "shop"\nratio = 0.50', {"app": {"name": "shop", "ratio": 0.5}}),
-        ("-", "PORT = 25\nsmtp.tls = true", {"PORT": 25, "smtp": {"tls": True}}),
-        ("-", 'NAME="shop"\n[smtp]\nport=25', {"NAME": "shop", "smtp": {"port": 25}}),
-        ("-", '[[user]]\nname="ann"', {"user": [{"name": "ann"}]}),
-        ("-", 'a = """\n' + "a." * 100 + '\n"""  # ' + "a." * 100, {"a": "a." * 100 + "\n"}),
-        ("app.ini", '# mail\n[smtp]\nhost = "mail"\nport = 25\n', {"smtp": {"host": "mail", "port": 25}}),
-        ("app.env", '{"port": 25}', {"port": 25}),
-        ("-", '{"header": {"title": "Shop"}, "count": 1}', {"header": {"title": "Shop"}, "count": 1}),
+        ("app.toml", None, "PYTHON=3.10", {"PYTHON": 3.1}),
+        ("app.toml", "env", "PYTHON=3.10", {"PYTHON": "3.10"}),
+        (".env.toml", None, '["alice"]', {"alice": {}}),
+        ("env.conf", "toml", "port=25\nratio=1.0", {"port": 25, "ratio": 1.0}),
+        ("-", "toml", '[[user]]\nname="ann"', {"user": [{"name": "ann"}]}),
+        ("-", "toml", 'a = "' + "a." * 100 + '"  # ' + "a." * 100, {"a": "a." * 100}),
+        ("/dev/fd/63", None, '{"port": 25}', {"port": 25}),
+        ("-", None, '{"header": {"title": "Shop"}, "count": 1}', {"header": {"title": "Shop"}, "count": 1}),
+        *((name, None, EXPORT % "", {"a": 1}) for name in ("dump", "dump.json", "dump.csv", ".env")),
     ],
 )
-def test_toml_and_json_under_any_name(name, text, expected):
-    """A file that is not ambiguous needs neither the right suffix nor `--format`."""
-    assert exactly_equal(read_dict(text, name), expected)
+def test_the_name_or_the_option_chooses_the_parser(name, file_format, text, expected):
+    """`--format` overrides the name. An export is recognized under any name."""
+    assert exactly_equal(read_dict(text, name, file_format), expected)
+
+
+@pytest.mark.parametrize(("name", "file_format"), [("A.CSV", None), ("a.tsv", None), ("a.txt", None), ("-", "csv")])
+def test_the_names_of_a_table(name, file_format):
+    """A table may have each suffix that spreadsheets give it."""
+    assert read_dict("sku\tn\na\t1\n", name, file_format, key="sku") == {"a": {"n": "1"}}
+
+
+def test_a_key_is_only_for_tables():
+    """`--key` is not ignored for a file of settings."""
+    with pytest.raises(InvalidFile, match="--key is for CSV"):
+        read("sku=1", ".env", key="sku")
 
 
 # -- etcd and Consul ---------------------------------------------------------------------------------------------------
@@ -383,15 +400,23 @@ ETCD = (
 CONSUL = '[{"key": "app/", "flags": 0, "value": ""}, {"key": "app/python", "flags": 42, "value": "My4xMA=="}]'
 
 
-def test_an_export_of_etcd(capsys):
-    """`import` decodes the base64 keys and values that etcdctl and etcd's HTTP gateway write, and warns that leases are
-    dropped. With `--format json`, the file is read as plain JSON."""
+def test_an_export_of_etcd():
+    """`import` decodes the base64 keys and values that etcdctl and etcd's HTTP gateway write. With `--format json`,
+    the file is read as plain JSON."""
     expected = {"app/alive": "yes", "app/blob": b"\xff\0", "app/empty": "", "app/name": "Grüße", "app/python": "3.10"}
-    assert read_dict(ETCD) == expected
-    assert "1 key will not expire" in capsys.readouterr().err
-    assert read_dict(json.dumps(json.loads(ETCD, parse_int=str), indent=2, sort_keys=True)) == expected
+    assert read_dict(ETCD, leased="keep") == expected
+    assert read_dict(json.dumps(json.loads(ETCD, parse_int=str), indent=2, sort_keys=True), leased="keep") == expected
     assert read_dict(ETCD.partition(',"kvs"')[0] + "}") == {}
     assert list(read_dict(ETCD, "-", "json")) == ["header", "kvs", "count"]
+
+
+def test_a_leased_key_of_etcd_does_not_become_permanent_unasked(capsys):
+    """`--leased` must say what becomes of keys with a lease, if there are any."""
+    with pytest.raises(InvalidFile, match=r"1 key has a lease in etcd.* --leased skip .* --leased keep"):
+        read(ETCD)
+    assert list(read_dict(ETCD, leased="skip")) == ["app/blob", "app/empty", "app/name", "app/python"]
+    assert "left out: 1" in capsys.readouterr().err
+    assert len(read(ETCD.replace('"lease":6408801153760706313', '"lease":0'))) == 5
 
 
 def test_an_export_of_consul(capsys):
@@ -427,7 +452,7 @@ def test_json_that_is_cut_off_anywhere_is_refused(text):
     data = text.rstrip().encode()
     for length in range(len(data)):
         with pytest.raises(InvalidFile):
-            read(data[:length])
+            read(data[:length], leased="keep")
 
 
 SAMPLES = [
@@ -446,7 +471,7 @@ FRAGMENTS = [
 @given(
     st.sampled_from(SAMPLES),
     st.lists(st.tuples(st.floats(0, 1), st.integers(0, 8), st.sampled_from(FRAGMENTS)), min_size=1, max_size=3),
-    st.sampled_from(["-", "a.env", "a.toml", "a.ini"]),
+    st.sampled_from(["-", "a.env", "a.toml", "a.csv"]),
     st.none() | st.sampled_from(FORMATS),
 )
 def test_a_damaged_file_is_read_or_refused(text, edits, name, file_format):

@@ -10,19 +10,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from replidict.cli.formats.detection import read_entries
+from replidict.cli.formats.detection import Reading, read_entries
 from replidict.cli.formats.input_limits import MAX_DIGITS, MAX_TOKENS, encode_within, long_ints
-from replidict.cli.formats.source import InvalidFile
+from replidict.cli.formats.source import InvalidFile, read_chunks
 from replidict.cli.literals import read
 from replidict.errors import EncodingError
-from replidict.messages.client_messages import LimitsAnswer
 from replidict.options import MiB
 from tests.support.clusters import cluster
 from tests.support.command import run
 
 pytestmark = pytest.mark.slow
 
-LIMITS = LimitsAnswer(1, 1000, 10_000)
 BEGIN = '{"replidict_export": 1}\n'
 DIGITS = "7" * (MAX_DIGITS + 1)
 
@@ -50,37 +48,42 @@ class Endless(io.RawIOBase):
         return len(buffer)
 
 
+def entries_of(text, name):
+    return list(read_entries(read_chunks(io.BytesIO(text.encode())), MiB, Reading(name)))
+
+
 FILES = {
-    "deep list": ("[\n" + "[" * 100_000 + "]" * 100_001, "nested too deeply"),
-    "deep array": ("a = " + "[" * 10_000, "nested too deeply"),
+    "deep.json": ("[\n" + "[" * 100_000 + "]" * 100_001, "nested too deeply"),
+    "deep.toml": ("a = " + "[" * 10_000, "nested too deeply"),
     "deep export": (BEGIN + "[" * 100_000, "line 2: it is nested too deeply"),
-    "dotted key": ("a." * 20_000 + "a = 1", "line 1: it is nested too deeply"),
-    "dotted header": ("b = 1\n[" + '"a" . ' * 20_000 + "a]", "line 2: it is nested too deeply"),
-    "exponent": ('{"a": 1e9999999999999999999}', "can't be stored exactly"),
+    "dotted key.toml": ("a." * 20_000 + "a = 1", "line 1: it is nested too deeply"),
+    "dotted header.toml": ("b = 1\n[" + '"a" . ' * 20_000 + "a]", "line 2: it is nested too deeply"),
+    "exponent": ('{"a": 1e9999999999999999999}', "too large for a float"),
     "digits in JSON": (f'{{"a": {DIGITS}}}', "more than 100,000 digits"),
-    "digits in TOML": (f"a = 0.{DIGITS}", "more than 100,000 digits"),
+    "digits.toml": (f"a = 0.{DIGITS}", "more than 100,000 digits"),
     "digits in an export": (f'{BEGIN}{{"key": 1, "value": {DIGITS}}}', "line 2: a number has more than 100,000"),
-    "open string in JSON": ('{"a": [1,], "b": "' + '\\"' * 500_000, "cut off"),
-    "long string in TOML": ('a = "' + "x" * 2 * MiB + '"', "too much for one entry"),
-    "open string in .env": ("export A=" + " " * 500_000 + '"' + '\\"' * 200_000, "no closing quote"),
-    "long array in TOML": ("a = [" + "1," * 200_000 + "]", "more items than a value can hold"),
+    "open string in JSON": ('{"a": [1], "b": "' + '\\"' * 500_000, "Unterminated string"),
+    "inline key.toml": ("b = {" + "a." * 500_000, "line 1: it is nested too deeply"),
+    "open string.env": ("export A=" + " " * 500_000 + '"' + '\\"' * 200_000, "no closing quote"),
+    "long array.toml": ("a = [" + "1," * MAX_TOKENS + "1,]", "more than 1,000,000 commas"),
     "binary": ("a = 1\n\0", "line 2: it has a null byte"),
 }
 
 
-@pytest.mark.parametrize(("text", "why"), FILES.values(), ids=FILES)
-def test_a_file_past_the_limits(text, why):
+@pytest.mark.parametrize("name", FILES)
+def test_a_file_past_the_limits(name):
     """A file that is too deep, too long or cut off is refused with a short message. The long ones would take minutes or
     gigabytes if a parser were quadratic."""
+    text, why = FILES[name]
     with long_ints(), pytest.raises(InvalidFile, match=why) as caught:
-        list(read_entries(io.BytesIO(text.encode()), LIMITS))
+        entries_of(text, name)
     assert len(str(caught.value)) < 200
 
 
 def test_a_file_at_the_limits():
     """`import` accepts a number with the most digits allowed, and a key with the deepest nesting allowed."""
     with long_ints():
-        number, deep = read_entries(io.BytesIO(f"n = {DIGITS[1:]}\n{'a.' * 64}a = 1".encode()), LIMITS)
+        number, deep = entries_of(f"n = {DIGITS[1:]}\n{'a.' * 64}a = 1", "a.toml")
     assert number.value == 10**MAX_DIGITS // 9 * 7  # the number consists of sevens
     assert encode_within(deep.value, 10_000)
 
@@ -97,7 +100,9 @@ def test_a_huge_container_is_refused_before_it_is_encoded():
         (["set", "k"], "", 5, "too large: the node takes 4,194,304 bytes"),
         (["set", "k", "--literal"], '"', 42, "too large: the node takes 4,194,304 bytes"),
         (["import", "-"], BEGIN, 42, "line 2: .*too much for one entry"),
-        (["import", "-"], '{"a": "', 257, "neither an export nor a table"),
+        (["import", "-"], '{"a": "', 257, "too much for its format"),
+        (["import", "-", "--format=toml"], 'a = "', 33, "too much for its format"),
+        (["import", "-", "--format=csv", "--key=id"], "id,a\n", 42, "line 2: .*too much for one entry"),
     ],
 )
 def test_input_that_never_ends(node, words, beginning, most, why):
@@ -131,18 +136,18 @@ def test_input_that_does_not_fit_into_memory(node, words):
 
 LITERALS = {
     "deep JSON": ("[" * 100_000, "nested too deeply"),
-    "deep tuple": ("(" * 100_000, "nested too deeply"),
+    "deep tuple": ("(" * 100_000, "too many nested parentheses"),
     "signs": ("-" * 100_000 + "1", "nested too deeply"),
     "digits in JSON": (DIGITS, "more than 100,000 digits"),
     "digits in Python": (f"({DIGITS},)", "more than 100,000 digits"),
     "huge float": (DIGITS + ".0", "too large for a float"),
-    "open JSON": ("[1, " * 50, "cut off"),
-    "open tuple": ("(1, 'a'", "cut off"),
+    "open JSON": ("[1, " * 50, "never closed"),
+    "open tuple": ("(1, 'a'", "never closed"),
     "long tuple": ("(" + "1," * MAX_TOKENS + ")", "more than 1,000,000 strings and symbols"),
     "f-string": ("f'" + "{1}" * 300_000 + "'", "an f-string is not a literal"),
-    "open string": ("'" + "\\'" * 300_000, "cut off"),
+    "open string": ("'" + "\\'" * 300_000, "unterminated string"),
     "bytearray": ("bytearray(100_000_000_000)", "too large"),
-    "escapes": ("\x1b]0;title\x07", "a str needs its own quotes"),
+    "escapes": ("\x1b]0;title\x07", "A str needs its own quotes"),
 }
 
 

@@ -8,7 +8,6 @@ import pytest
 
 import replidict.cli
 from replidict.cli.formats.dotenv import read_dotenv
-from replidict.cli.formats.toml import read_toml
 from replidict.cli.literals import read
 
 
@@ -19,7 +18,6 @@ def test_a_bare_value_ends_before_spaces_and_comments(text):
 
 def test_a_string_in_triple_quotes_ends_at_them():
     assert read("('''(''', 1)", True) == ("(", 1)
-    assert next(read_toml('a = """["""', 100)).value == "["
 
 
 def nodes_of(tree):

@@ -49,7 +49,7 @@ def saved(separator=",", before=(), after=(), **how):
 
 def entries(data, key="sku"):
     file = io.BytesIO(data.encode() if isinstance(data, str) else data)
-    return read_csv(read_chunks(file), 1 << 20, key, lambda _: None)
+    return read_csv(read_chunks(file), 1 << 20, key)
 
 
 def read(data, key="sku"):
@@ -96,8 +96,8 @@ def run_sql(script):
         CLEAN.replace("\nC,", "\n\ufeffsku,name,note\nC,"),
         saved(quoting=csv.QUOTE_ALL).replace('\n"C"', '\n\ufeff"sku","name","note"\r\n"C"'),
         CLEAN.replace("\n007", "\n---,----,:--:\n007"),
-        saved(before=["0"]).removeprefix("0"),
-        saved(before=["1"], quoting=csv.QUOTE_ALL).replace('"1"', '""', 1),
+        "," + CLEAN.replace("\n007", "\n0,007").replace("\nB", "\n1,B").replace("\nC", "\n2,C"),
+        '"",' + CLEAN.replace("\n007", '\n"1",007').replace("\nB", '\n"2",B').replace("\nC", '\n"3",C'),
         'sku | name | note\n007 | Café | mild, fresh\nB   | 12" record | "two\nlines"\nC   | Mug  |\n',
         'sku, name, note\n007, Café, "mild, fresh"\nB, 12" record, "two\nlines"\nC, Mug,\n',
     ],
@@ -122,10 +122,7 @@ def test_every_cell_is_read_back(cells, separator):
 @pytest.mark.parametrize(
     ("data", "rows"),
     [
-        ("sku,count\nsku,3\ntea,4\n", {"sku": {"count": "3"}, "tea": {"count": "4"}}),
-        ("sku,value\nsku,Tea\nport,80\n", {"sku": {"value": "Tea"}, "port": {"value": "80"}}),
         ("sku,field\n1,sku\nb,sku\n", {"1": {"field": "sku"}, "b": {"field": "sku"}}),
-        ("sku,count\n\ntea,4\n\nsku,3\n\n", {"sku": {"count": "3"}, "tea": {"count": "4"}}),
         ("sku,2025\ntea,3\n--,--\n", {"tea": {"2025": "3"}, "--": {"2025": "--"}}),
         ("sku\nsku\n", {"sku": {}}),
         ("sku,a\n-,-\n", {"-": {"a": "-"}}),
@@ -204,6 +201,9 @@ def test_wrong_json_records_are_refused(node, text, why):
     [
         ("Prices by region, sku\n\nsku,price\ntea,3\n", 3),
         ("Prices by region, sku\nsku,name\ntea,Tea\n", 2),
+        ("Sorted by,sku\nname,sku\ntea,007\n", 2),
+        ("Sorted by,sku\nName,SKU\ntea,007\n", 2),
+        ("sku,count\nsku,3\ntea,4\n", 2),
         ("sku,Prices\nsku,name,price\ntea,Tea,3\n", 2),
         ("sku,2026-03-31\nCurrency,EUR\n\nsku,Amount\ntea,3\n", 4),
         ("sku,2026-03-31\nCurrency,EUR\nsku,Amount\ntea,3\n", 3),
@@ -218,7 +218,7 @@ def test_wrong_json_records_are_refused(node, text, why):
         ("sku,name,price\ntea,Tea,3\nsku,name,stock\nmug,Mug,4\n", 3),
         ("sku,price\n" + "tea,3\n" * 200 + "\nsku,2026\nmug,4\n", 203),
     ],
-    ids=range(15),
+    ids=lambda value: str(value)[:30],
 )
 def test_a_second_header_is_refused(data, line):
     """A CSV file in which two lines look like headers is refused, and the error names both. The first may be a title,
@@ -238,15 +238,13 @@ def test_lines_are_counted_across_chunks(ending, monkeypatch):
                 read(data + last)
 
 
-def test_what_is_left_out_or_doubtful_gets_a_hint():
+def test_what_is_left_out_or_doubtful_gets_a_hint(capsys):
     """Reading a CSV file gives one hint for each doubtful thing: a skipped title, a column of row numbers, a row that
     resembles the header, and a row of totals."""
-    hints = []
-    rows = read_csv(["Prices\n,sku,price\n0,tea,3\n1,sku,4\n2,Total,7\n"], 1 << 20, "sku", hints.append)
-    assert [entry.key for entry in rows] == ["tea", "sku", "Total"]
-    for hint, part in zip(
-        hints, ["header is on line 2", "row numbers", "line 4 is imported", "line 5 may be"], strict=True
-    ):
+    assert list(read("Prices\n,sku,price\n0,tea,3\n1,mug,sku\n2,Total,7\n")) == ["tea", "mug", "Total"]
+    hints = capsys.readouterr().err.splitlines()
+    parts = ["header is on line 2", "row numbers", "line 4 is imported", "line 5 may be"]
+    for hint, part in zip(hints, parts, strict=True):
         assert part in hint
 
 
@@ -277,7 +275,7 @@ def test_a_file_may_have_only_keys():
     [
         ("\n,,\n", "it is empty"),
         ("Prices\nskus;name\na;1\n", "no column 'sku'. Did you mean 'skus'. It has 'skus', 'name'"),
-        ("sku name\na 1\n", "line 1: spaces can't separate"),
+        ("sku name\na 1\n", "It has 'sku name'. Commas, semicolons, tabs or bars must separate"),
         ("sku,a;sku\n1,2\n", "line 1: the separator could be ',' or ';': add a first line such as sep=,"),
         ("id,kind\n1,tea\n2,sku\n3,mug\n", "line 2: the key's column is named only on line 3"),
         ("sku,a,a\n1,2,3\n", "line 1: 2 columns are named 'a'"),
@@ -285,6 +283,7 @@ def test_a_file_may_have_only_keys():
         ('sku\t12"\n1\t"Hello\t\n2\t12"\n', "line 2: a quote opens a cell that ends on line 3"),
         ('sku|a\n1|"Hello\n2|12"\n', "line 2: a quote opens a cell that ends on line 3"),
         (",sku\n0,a\nMazda,b\n", "line 3: column 1 has a value, but no name"),
+        (",sku,n\n1,a,1\n907,b,2\n", "line 3: column 1 has a value, but no name"),
         (CLEAN + "\n\nD,Pot\n", "line 8: this row has 2 cells, but the header on line 1 names 3"),
         (CLEAN + "D,Pot,3,50\n", "line 6: this row has 4 cells, but the header on line 1 names 3"),
         (CLEAN + "D,Pot, blue,\n", "line 6: this row has 4 cells, but the rows above have 3"),
@@ -292,7 +291,7 @@ def test_a_file_may_have_only_keys():
         (CLEAN + 'D,Pot,"open\nE,Pan,\n', "line 6: a quote is not closed"),
         (CLEAN.encode("cp1252"), "line 2: .* is not UTF-8: .*pass --encoding NAME.* cp1252"),
         ("€,sku\n".encode("cp1252"), "line 1: .* is not UTF-8"),
-        (b"SQLite format 3\0", "can't be read from a pipe"),
+        (b"SQLite format 3\0", "the file is binary"),
     ],
 )
 def test_an_ambiguous_csv_file_is_refused(data, why):
@@ -316,15 +315,18 @@ def test_a_csv_file_is_not_held_in_memory():
 def test_a_csv_file_is_imported_whole_or_not_at_all(node):
     """If a CSV file has a duplicate key, `import` writes nothing. A valid file is imported whole, with a hint if a
     title line was skipped."""
-    refused = run(node, "import", "-", "--key", "sku", given=f"{CLEAN}B,Pot,\n".encode())
+    refused = run(node, "import", "-", "--format=csv", "--key", "sku", given=f"{CLEAN}B,Pot,\n".encode())
     assert "line 6: duplicate key 'B', first used on line 3. Nothing was changed" in refused.stderr
     assert not node.snapshot(linearizable=True)
-    done = run(node, "import", "-", "--key", "sku", given=f"Prices\n{CLEAN}".encode())
+    done = run(node, "import", "-", "--format=csv", "--key", "sku", given=f"Prices\n{CLEAN}".encode())
     assert "the header is on line 2" in done.stderr and node.snapshot(linearizable=True) == ROWS
 
 
 @pytest.mark.parametrize("encoding", ["cp1252", "utf-8-sig", "utf-16"])
-@pytest.mark.parametrize(("text", "words"), [("sku,name\na,Zoë €\n", ["--key=sku"]), ('[a]\nname = "Zoë €"\n', [])])
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [("sku,name\na,Zoë €\n", ["--format=csv", "--key=sku"]), ('[a]\nname = "Zoë €"\n', ["--format=toml"])],
+)
 def test_the_encoding_can_be_named(node, text, words, encoding):
     """`import --encoding` applies to CSV and TOML files alike. A byte order mark overrides it."""
     stdout_of(node, "import", "-", "--encoding", "cp1252", *words, given=text.encode(encoding))
@@ -383,14 +385,16 @@ def test_a_database_that_changes_in_a_read_only_folder_is_refused(node, monkeypa
 
 
 def test_a_store_of_pickles_is_refused_with_the_way_to_copy_it(node):
-    """Given any file of a sqlitedict, diskcache or shelve store, `import` writes nothing, and points to the script that
-    copies such stores."""
+    """Given any file of a sqlitedict, diskcache or shelve store, `import` writes nothing. For a database, it points to
+    the script that copies such stores."""
     run_sql(f"CREATE TABLE unnamed(key, value); INSERT INTO unnamed VALUES ('a', x'{pickle.dumps(1).hex()}')")
     with diskcache.Cache("cache") as cache, shelve.open("own") as own, shelve.Shelf(dbm.dumb.open("dumb")) as dumb:
         for store in (cache, own, dumb):
             store["a"] = [1]
-    for line in ["shop.db", "cache/cache.db", *glob.glob("own*"), "dumb.dat", "dumb.dir"]:
+    for line in ["shop.db", "cache/cache.db"]:
         assert "examples/copy_store.py" in run(node, "import", *line.split()).stderr, line
+    for name in [*glob.glob("own*"), "dumb.dat", "dumb.dir"]:
+        assert run(node, "import", name).exit_code == 1, name
     assert not node.snapshot(linearizable=True)
 
 
@@ -432,7 +436,7 @@ def test_a_sqlite_table_keeps_its_types_and_its_names(node):
         ("shop.db --table users --key id --encoding cp1252", "are for text files"),
         ("- --encoding base64", "'base64' is not a known encoding"),
         ("- --table users --key id", "can't read standard input"),
-        ("shop.db --key id --format json", "give only one"),
+        ("shop.db --key id --format json", "are for text files"),
     ],
 )
 def test_a_wrong_table_is_refused(node, words, why):

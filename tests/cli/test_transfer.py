@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import json
 import os
+import sqlite3
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from decimal import Decimal
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -117,14 +121,73 @@ def test_a_slow_reader_keeps_no_node_waiting(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_the_name_or_the_option_decides_the_format(node, tmp_path):
     """`import` reads `PYTHON=3.10` as a .env file or as TOML, depending on the file's name or `--format`. With neither,
-    it refuses the text as ambiguous."""
+    it refuses the text."""
     (file := tmp_path / "app.env").write_text("PYTHON=3.10\n")
     refused = run(node, "import", "-", given=file.read_bytes())
-    assert refused.exit_code == 1 and "--format env" in refused.stderr and not node
+    assert refused.exit_code == 1 and "--format csv, toml or env" in refused.stderr and not node
     stdout_of(node, "import", file)
     stdout_of(node, "import", file, "--format", "toml", "--prefix", "toml/")
     stdout_of(node, "import", "-", "--format", "env", "--prefix", "piped/", given=file.read_bytes())
     assert node == {"PYTHON": "3.10", "toml/PYTHON": 3.1, "piped/PYTHON": "3.10"}
+
+
+@pytest.fixture(params=["lines", "sqlite"])
+def exported(request, node, tmp_path):
+    """An export of a key that lasts 500 s, one that lasts 5,000 s, a permanent one, and a job that is due in 5,000 s.
+    The dict is empty again."""
+    node.set("short", 1, ttl=500)
+    node.set("long", 2, ttl=5000)
+    node["setting"] = 3
+    node.queue("q/").put("later", delay=5000)
+    file = tmp_path / "export"
+    if request.param == "sqlite":
+        stdout_of(node, "export", "--sqlite", file)
+    else:
+        file.write_text(stdout_of(node, "export"))
+    node.clear()
+    return file
+
+
+def set_clock(monkeypatch, now):
+    """Let `import`, but not the node, see this time."""
+    monkeypatch.setattr(import_file, "time", SimpleNamespace(time=lambda: now))
+
+
+def test_the_time_since_the_export_counts(node, exported, monkeypatch):
+    """`import` leaves out the keys that have expired since the export, and says how to keep them. Other ttls and the
+    delays of jobs are shorter. The file is unchanged."""
+    before = exported.read_bytes()
+    node["short"] = "newer"
+    set_clock(monkeypatch, time.time() + 1000)
+    done = run(node, "import", exported)
+    assert "3 keys" in done.stdout and "1 key has expired" in done.stderr and "--no-count-downtime" in done.stderr
+    assert node["short"] == "newer" and 3900 < node.ttl("long") <= 4001 and node.ttl("setting") is None
+    assert 3900 < json.loads(stdout_of(node, "export", "q/").splitlines()[1])["job"]["delay"] <= 4001
+    assert "expired" not in run(node, "import", exported, "--no-count-downtime").stderr
+    assert 400 < node.ttl("short") <= 501 and node.ttl("long") > 4900
+    assert exported.read_bytes() == before
+
+
+@pytest.mark.parametrize(
+    ("exported_at", "now"),
+    [(None, 2e9), (60, 2e9), (2e9, 60), (2e9, 2e9 - 1000)],
+    ids=["an earlier release", "unset at the export", "unset at the import", "earlier at the import"],
+)
+def test_an_unknown_time_adds_nothing(node, monkeypatch, exported_at, now):
+    """If the clocks can't tell how old an export is, each ttl counts from the import."""
+    entry = {"key": "a", "value": 1, "ttl": 500} | ({} if exported_at is None else {"exported_at": exported_at})
+    set_clock(monkeypatch, now)
+    stdout_of(node, "import", "-", given="\n".join(map(json.dumps, [BEGIN, entry, END])).encode())
+    assert 400 < node.ttl("a") <= 501
+
+
+def test_a_database_without_the_time_of_its_export(node, tmp_path):
+    """What `export --sqlite` wrote in earlier releases is still recognized as an export."""
+    with closing(sqlite3.connect(tmp_path / "old.db")) as db:
+        db.executescript("""CREATE TABLE entries(key, value, key_is_json, ttl, expires_at_ms, job);
+            INSERT INTO entries VALUES ('a', '1', 0, 500, NULL, NULL)""")
+    stdout_of(node, "import", tmp_path / "old.db")
+    assert node["a"] == 1 and 400 < node.ttl("a") <= 501
 
 
 def test_a_ttl_of_any_size(node):

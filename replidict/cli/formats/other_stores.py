@@ -1,4 +1,4 @@
-"""Reads the JSON exports of etcd and Consul, and recognizes those of other stores.
+"""Reads the JSON exports of etcd and Consul.
 
 etcd and Consul store bytes. They become a str if they are UTF-8, as with `set` and over HTTP.
 """
@@ -12,19 +12,10 @@ import click
 import msgspec
 
 from replidict.cli.formats.source import FileEntry, InvalidFile
+from replidict.cli.output import hint
 from replidict.text import counted, text_or_bytes
 
 T = TypeVar("T")
-
-_ENVELOPES = {
-    "the output of Vault": {"request_id", "lease_id", "lease_duration", "data"},
-    "a Kubernetes object": {"apiVersion", "kind", "metadata", "data"},
-    "a DynamoDB scan": {"Items", "Count", "ScannedCount"},
-    "the output of AWS Secrets Manager": {"ARN", "Name", "SecretString"},
-    "a CouchDB view": {"total_rows", "rows"},
-    "a Redis dump": {"db", "key", "type", "value"},
-}
-"""Exports that are not supported, and the members by which they are recognized."""
 
 
 class _EtcdEntry(msgspec.Struct):
@@ -60,26 +51,9 @@ def is_consul(value: Any) -> bool:
     return type(first) is dict and {"key", "flags", "value"} <= {name.lower() for name in first}
 
 
-def refuse_envelope(value: Any, line: int) -> None:
-    """Raise `InvalidFile` if a JSON value is the export of a store that is not supported."""
-    if type(value) is not dict:
-        return
-    formats = [name for name, members in _ENVELOPES.items() if members <= value.keys()]
-    match value:
-        case {"Parameters": [{"Name": _, "Value": _}, *_]} | {"Parameter": {"Name": _, "Value": _}}:
-            formats.append("the output of AWS Parameter Store")
-        case {"action": "get", "node": dict()}:
-            formats.append("the output of etcd's v2 API")
-    if formats:
-        raise InvalidFile(
-            f"this is {formats[0]}: extract the keys and values into one JSON object, for instance with jq. To store "
-            "its top-level members as keys, pass --format json",
-            line,
-        )
-
-
-def read_etcd(value: Any, *, detected: bool) -> Iterator[FileEntry]:
-    """Read the output of `etcdctl get`. `detected` is false if the user named the format. Raises `InvalidFile`."""
+def read_etcd(value: Any, leased: str | None, *, detected: bool) -> Iterator[FileEntry]:
+    """Read the output of `etcdctl get`. `leased` is the value of `--leased`, and `detected` is false if the user named
+    the format. Raises `InvalidFile`."""
     export = _convert(value, _EtcdRange, "etcdctl get --write-out json")
     if export.more or export.count not in (None, len(export.kvs)):
         raise InvalidFile(
@@ -91,9 +65,15 @@ def read_etcd(value: Any, *, detected: bool) -> Iterator[FileEntry]:
             "this etcd export has no values: export again without --keys-only. If all values are empty, pass "
             "--format etcd"
         )
-    if leased := sum(bool(entry.lease) for entry in export.kvs):
-        click.echo(f"Warning: etcd's leases are not imported, so {counted(leased, 'key')} will not expire", err=True)
-    return (FileEntry(None, text_or_bytes(entry.key), text_or_bytes(entry.value)) for entry in export.kvs)
+    entries = export.kvs if leased == "keep" else [entry for entry in export.kvs if not entry.lease]
+    if left_out := len(export.kvs) - len(entries):
+        if leased is None:
+            raise InvalidFile(
+                f"{counted(left_out, 'key has', 'keys have')} a lease in etcd, but would never expire here: pass "
+                "--leased skip to leave such keys out, or --leased keep to store them for good"
+            )
+        hint(f"keys with a lease are left out: {left_out:,}")
+    return (FileEntry(None, text_or_bytes(entry.key), text_or_bytes(entry.value)) for entry in entries)
 
 
 def read_consul(value: Any) -> Iterator[FileEntry]:

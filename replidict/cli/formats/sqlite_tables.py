@@ -11,6 +11,7 @@ import shutil
 import sqlite3
 import stat
 import sys
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -18,7 +19,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from replidict.cli.formats.exports import entry_of, fields_of, from_line, hint_at_backup
-from replidict.cli.formats.source import COPY_STORE, PICKLES, SQLITE, FileEntry, InvalidFile
+from replidict.cli.formats.source import FileEntry, InvalidFile
 from replidict.cli.formats.tables import entry_of_row, existing_name
 from replidict.errors import ReplidictError
 from replidict.messages import client_messages as msg
@@ -35,6 +36,11 @@ TABLE = "entries"
 COLUMNS = {"key": str, "value": str, "key_is_json": int, "ttl": float, "expires_at_ms": int, "job": str}
 """The columns of an export's table. `key` is not unique, because the keys 1 and "1" have the same text."""
 
+LATER_COLUMNS = {"exported_at": float}
+"""The columns that the exports of release 1.3.3 and earlier lack."""
+
+_COPY_STORE = "whose values are pickles: copy it with examples/copy_store.py, from replidict's repository"
+_PICKLES = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
 
 _DISKCACHE = {"key", "raw", "store_time", "expire_time", "mode", "filename", "value"}
 """Some columns of diskcache's table."""
@@ -60,7 +66,7 @@ def _database(connection: sqlite3.Connection) -> Database:
 
 def is_database(path: Path) -> bool:
     """Whether this is a file of SQLite. Reads nothing from a pipe."""
-    return path.is_file() and _header_of(path).startswith(SQLITE)
+    return path.is_file() and _header_of(path).startswith(b"SQLite format 3")
 
 
 def _header_of(path: Path) -> bytes:
@@ -81,11 +87,11 @@ def _advice_on_pickles(db: Database, table: str) -> str | None:
     """Say how to copy a table that seems to belong to a diskcache, a shelve or a sqlitedict."""
     columns = _columns_of(db, table)
     if _DISKCACHE.issubset(columns):
-        return f"this looks like a diskcache, {COPY_STORE}"
+        return f"this looks like a diskcache, {_COPY_STORE}"
     if columns == ["key", "value"]:
         for row in db[table].rows_where(limit=1):
-            if isinstance(row["value"], bytes) and row["value"].startswith(PICKLES) and row["value"].endswith(b"."):
-                return f"this looks like a shelve or a sqlitedict, {COPY_STORE}"
+            if isinstance(row["value"], bytes) and row["value"].startswith(_PICKLES) and row["value"].endswith(b"."):
+                return f"this looks like a shelve or a sqlitedict, {_COPY_STORE}"
     return None
 
 
@@ -133,7 +139,7 @@ class SourceTable:
                 self._rows_read += 1
                 try:
                     entry = _exported_entry(row) if self._is_export else entry_of_row(row, self._key, text_keys)
-                except ValueError as error:
+                except (InvalidFile, ValueError) as error:
                     raise InvalidFile(f"row {self._rows_read:,}: {error}") from error
                 yield entry
         if self._is_export:
@@ -142,7 +148,9 @@ class SourceTable:
 
 def _exported_entry(row: dict[str, Any]) -> FileEntry:
     """The reverse of `_row_of`. Raises `ValueError` if somebody has made the row invalid."""
-    fields = {name: row[name] for name in COLUMNS if name != "key_is_json" and row[name] is not None}
+    fields = {
+        name: row[name] for name in COLUMNS | LATER_COLUMNS if name != "key_is_json" and row.get(name) is not None
+    }
     json_columns = ["key", "value", "job"] if row["key_is_json"] else ["value", "job"]
     for name in json_columns:
         if name in fields:
@@ -222,19 +230,20 @@ def _as_invalid() -> Iterator[None]:
 def write_table(path: Path, entries: Iterable[msg.EncodedEntry]) -> int:
     """Create a database with the table `entries`, and return the number of its rows. The file appears only when it is
     complete. Raises `FileExistsError`, another `OSError`, or `sqlite3.Error`."""
+    exported_at = time.time()
     with new_file(path) as (temporary, _):
         with new_database(temporary) as connection:
-            table = _database(connection).create_table(TABLE, COLUMNS, not_null=["key", "value"])
+            table = _database(connection).create_table(TABLE, COLUMNS | LATER_COLUMNS, not_null=["key", "value"])
             # A batch is held in memory, and each of its values may have several megabytes.
-            table.insert_all(map(_row_of, entries), batch_size=20)
+            table.insert_all((_row_of(entry, exported_at) for entry in entries), batch_size=20)
             table.create_index(["key"])
             count = table.count
         sync(temporary)
     return count
 
 
-def _row_of(entry: msg.EncodedEntry) -> dict[str, Any]:
-    fields = fields_of(entry)
+def _row_of(entry: msg.EncodedEntry, exported_at: float) -> dict[str, Any]:
+    fields = fields_of(entry, exported_at)
     key = fields["key"]
     is_text = isinstance(key, str)
     job = fields.get("job")
@@ -245,4 +254,5 @@ def _row_of(entry: msg.EncodedEntry) -> dict[str, Any]:
         "ttl": fields.get("ttl"),
         "expires_at_ms": fields.get("expires_at_ms"),
         "job": job and _write_json(job),
+        "exported_at": fields.get("exported_at"),
     }

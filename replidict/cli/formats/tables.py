@@ -34,8 +34,8 @@ def no_such(what: str, name: str, present: Iterable[str]) -> InvalidFile:
 
 
 def entry_of_row(row: dict[str, Any], column: str, text_keys: bool, line: int | None = None) -> FileEntry:
-    """Take the key out of a row. With `text_keys`, an integer becomes a string. Raises `ValueError` if it has none."""
+    """Take the key out of a row. With `text_keys`, an integer becomes a string. Raises `InvalidFile` without one."""
     key = row.pop(column, None)
     if key is None or (isinstance(key, str) and not key.strip()):
-        raise ValueError(f"the key is missing: the column {brief(column)} is empty")
+        raise InvalidFile(f"the key is missing: the column {brief(column)} is empty", line)
     return FileEntry(line, str(key) if text_keys and isinstance(key, int) else key, row)

@@ -25,9 +25,9 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from replidict.cli.formats.strict import unique_members
 from replidict.cli.output import shortened
 from replidict.fsm.values.codec import decode, encode
+from replidict.fsm.values.strict_parsing import InvalidValue, unique_members
 from replidict.text import MAX_INT_BITS, brief, is_utf8
 
 
@@ -126,15 +126,15 @@ def _is_tag(value: dict[str, Any]) -> bool:
 
 def from_tagged(value: dict[str, Any]) -> Any:
     """Convert an object such as {"$date": ...} back to the value it stands for. Any other object is returned unchanged.
-    Raises `ValueError` if the type after the "$" is unknown or the content is invalid."""
+    Raises `InvalidValue` if the type after the "$" is unknown or the content is invalid."""
     if not _is_tag(value):
         return value
     ((name, content),) = value.items()
     if (read := _READERS.get(name[1:])) is None:
-        raise ValueError(f"unknown type {shortened(name)}")
+        raise InvalidValue(f"unknown type {shortened(name)}")
     try:
         return read(content)
     except MemoryError:
         raise
     except Exception as error:  # each type raises errors of its own, such as `ZoneInfoNotFoundError`
-        raise ValueError(f"{brief(content)} is not a valid {name[1:]}: {shortened(str(error), 200)}") from error
+        raise InvalidValue(f"{brief(content)} is not a valid {name[1:]}: {shortened(str(error), 200)}") from error
