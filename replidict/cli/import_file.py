@@ -55,7 +55,7 @@ BATCH_BYTES = 256 * 1024
 class Checked:
     """Entries that are ready to be written, in order. If there are many, they spill to a temporary file."""
 
-    def __init__(self, count_downtime: bool = True) -> None:
+    def __init__(self, *, count_downtime: bool = True) -> None:
         """With `count_downtime`, the time since the export is taken off each ttl and each job's delay."""
         # If the name is empty, SQLite creates a private temporary file, and deletes it when the connection is closed.
         self._db = sqlite3.connect("", isolation_level=None)
@@ -173,16 +173,16 @@ def _encoding(name: str) -> str:
 @click.option("--prefix", type=utf8, default="", metavar="P", help="Add this prefix to each key.")
 @click.option(
     "--format", "file_format", type=click.Choice(FORMATS), metavar="NAME",
-    help="json, csv (also for TSV), toml, env, etcd or consul.  [default: by the file's name, or else json]",
+    help="json, csv, toml, env, etcd or consul.  [default: suffix]",
 )  # fmt: skip
 @click.option("--key", type=utf8, metavar="COLUMN", help="The keys' column in CSV, TSV or JSON records.")
 @click.option("--table", type=utf8, metavar="NAME", help="Read this table of a SQLite file.")
 @click.option("--encoding", type=_encoding, metavar="NAME", help="The file's encoding, such as cp1252, if not Unicode.")
-@click.option("--leased", type=click.Choice(["keep", "skip"]), help="Keep etcd's leased keys for good, or skip them.")
 @click.option(
-    "--count-downtime/--no-count-downtime", default=True,
-    help="Whether the time since the export counts against each ttl. By default, it does.",
+    "--leased", type=click.Choice(["keep", "skip"]), metavar="keep|skip",
+    help="What to do with keys that have a lease in etcd.",
 )  # fmt: skip
+@click.option("--no-count-downtime", is_flag=True, help="Count each TTL from now, not from the export.")
 @as_json_option
 @node_options
 def import_file(
@@ -193,16 +193,14 @@ def import_file(
     table: str | None,
     encoding: str | None,
     leased: Literal["keep", "skip"] | None,
-    count_downtime: bool,
+    no_count_downtime: bool,
     as_json: bool,
     node: str,
     timeout: float,
     protection: Protection,
 ) -> None:
-    """Import an export, a table, a settings file, etcd or Consul.
-
-    FILE may be - for standard input. Nothing is written until the whole file has been
-    checked. Existing keys are overwritten, except jobs and stream entries.
+    """Import an export, a table, a settings file, etcd or Consul. FILE may be - for standard input.
+    It is checked whole, and then overwrites existing keys.
     """
     name = "standard input" if file == "-" else printable(click.format_filename(file), 4096)
     if file == "-" and sys.stdin is None:
@@ -215,7 +213,7 @@ def import_file(
     connect = connector(node, timeout, protection)
     with connect() as client:
         limits = client.request(msg.GetLimitsRequest)
-    with closing(Checked(count_downtime)) as checked:
+    with closing(Checked(count_downtime=not no_count_downtime)) as checked:
         try:
             if is_table:
                 with open_table(Path(file), table, key) as source, long_ints():
