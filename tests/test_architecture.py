@@ -338,7 +338,7 @@ def test_no_code_searches_the_text_of_our_errors() -> None:
     modules that do search read errors of Python and of pydantic."""
     search = re.compile(r"""["A-Z] (not )?in str\((error|failure|refusal)|str\((error|failure|refusal)\)\.\w+with""")
     searching = {module for module in modules() if search.search(path_of(module).read_text())}
-    assert searching == {"cli.formats.input_limits", "calls.typed.conversion"}
+    assert searching == {"calls.typed.conversion"}
 
 
 def test_pysyncobj_is_used_through_its_public_names() -> None:
