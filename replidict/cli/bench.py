@@ -14,8 +14,9 @@ from typing import NamedTuple
 import click
 
 from replidict.cli.options import Seconds, as_json_option, with_connector
-from replidict.cli.output import print_json, print_table, progress
+from replidict.cli.output import UNKNOWN, Failure, print_json, print_table, progress
 from replidict.client.rpc import Client
+from replidict.errors import ReplidictError
 from replidict.fsm.values.codec import encode, encode_key
 from replidict.messages import client_messages as msg
 from replidict.options import MiB
@@ -46,7 +47,7 @@ class _Workload:
             "get": lambda client, key: client.request(msg.GetRequest, key, linearizable=True),
             "get --local": lambda client, key: client.request(msg.GetRequest, key, linearizable=False),
         }
-        self.prefix = f"replidict-bench/{secrets.token_hex(4)}"
+        self.prefix = f"replidict-bench/{secrets.token_hex(4)}/"
         self.finished = threading.Event()
 
     def measure(self, operation: str, clients: list[Client], pool: ThreadPoolExecutor, seconds: float) -> Measured:
@@ -64,7 +65,7 @@ class _Workload:
 
     def _repeat(self, client: Client, client_number: int, operation: str, until: float) -> list[float]:
         """Repeat an operation until the deadline, and return the duration of each call, in seconds."""
-        keys = [encode_key(f"{self.prefix}/{client_number}/{key}") for key in range(KEYS)]
+        keys = [encode_key(f"{self.prefix}{client_number}/{key}") for key in range(KEYS)]
         durations: list[float] = []
         while (call_began := time.perf_counter()) < until and not self.finished.is_set():
             self.operations[operation](client, keys[len(durations) % KEYS])
@@ -113,6 +114,10 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
 
 
 def _delete_keys(client: Client, prefix: str) -> None:
-    listed = client.stream(msg.ListKeysRequest, prefix, after=None, limit=msg.PAGE_MAX, linearizable=True)
-    for key in [key for part in listed for key in part.keys]:
-        client.request(msg.DeleteRequest, key=key)
+    try:
+        listed = client.stream(msg.ListKeysRequest, prefix, after=None, limit=msg.PAGE_MAX, linearizable=True)
+        for key in [key for part in listed for key in part.keys]:
+            client.request(msg.DeleteRequest, key=key)
+    except (ReplidictError, KeyboardInterrupt) as error:
+        advice = f"Keys of the benchmark may be left: run `replidict delete --prefix {prefix}`"
+        raise Failure(f"{str(error) or 'interrupted'}. {advice}", UNKNOWN) from error

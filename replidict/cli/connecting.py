@@ -7,7 +7,7 @@ from typing import Any
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.cli.local_node import LocalNode
 from replidict.cli.options import Protection, reachable
-from replidict.cli.output import as_unreachable
+from replidict.cli.output import about_credentials, as_unreachable
 
 
 def connect_without_copy(
@@ -17,5 +17,5 @@ def connect_without_copy(
     nodes = reachable(nodes, timeout, protection)
     if isinstance(nodes, LocalNode):
         return nodes.open(timeout)
-    with as_unreachable():
+    with as_unreachable(), about_credentials():
         return ReplicatedDict.connect(nodes, timeout=timeout, copy=False, **protection)

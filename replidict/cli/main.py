@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import os
 import re
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from functools import cache
 from importlib import import_module
@@ -15,7 +14,9 @@ import click
 from click.core import ParameterSource
 from typing_extensions import override
 
+from replidict.cli.options import words_without_values
 from replidict.cli.output import errors_as_messages, prepare_streams, require_stdout
+from replidict.text import noun_for
 
 _DEFINED_AT = {
     "serve": "serve.serve",
@@ -58,48 +59,46 @@ SILENT = {"set", "delete", "serve", "lock"}
 def _load_command(name: str) -> click.Command:
     module, function = _DEFINED_AT[name].split(".")
     command: click.Command = getattr(import_module(f"replidict.cli.{module}"), function)
-    for each in (command, *(command.commands.values() if isinstance(command, click.Group) else ())):
+    for each in command.commands.values() if isinstance(command, click.Group) else [command]:
         assert each.callback is not None
         each.callback = errors_as_messages()(each.callback)
-        _warn_of_repeats(each)
-        _suggest_node_option(each)
+        _explain_slips(each)
     return command
 
 
-def _warn_of_repeats(command: click.Command) -> None:
-    """Make a command warn of an option that takes one value, but was given several. click uses the last one."""
+def _explain_slips(command: click.Command) -> None:
+    """Add `_warn_of_repeats` and `_refuse_extra_arguments` to the parsing of a command."""
     parse = command.parse_args
+    command.allow_extra_args = True
 
     def parse_args(ctx: click.Context, args: list[str]) -> list[str]:
-        _, _, used_parameters = command.make_parser(ctx).parse_args(args.copy())
-        for option, count in Counter(used_parameters).items():
-            if count > 1 and isinstance(option, click.Option) and not (option.multiple or option.is_flag):
-                click.echo(f"Warning: {option.opts[-1]} is given {count} times, and only the last counts", err=True)
-        return parse(ctx, args)
+        words = words_without_values(command, args)
+        extra_arguments = parse(ctx, args)
+        if not ctx.resilient_parsing:  # which is set for shell completion
+            _warn_of_repeats(command, words)
+            _refuse_extra_arguments(ctx, extra_arguments, words)
+        return extra_arguments
 
-    command.parse_args = parse_args  # type: ignore[method-assign]
+    command.parse_args = parse_args  # type: ignore[method-assign]  # so that no command needs a class of its own
 
 
-def _suggest_node_option(command: click.Command) -> None:
-    """Make a command's error for an extra argument mention `--node`, if an argument looks like a node."""
-    parse = command.parse_args
+def _warn_of_repeats(command: click.Command, words: list[str]) -> None:
+    """Warn of an option that takes one value, but was given several. click uses the last one."""
+    for option in command.params:
+        count = sum(word in option.opts for word in words)
+        if count > 1 and isinstance(option, click.Option) and not (option.multiple or option.is_flag):
+            click.echo(f"Warning: {option.opts[-1]} is given {count} times, and only the last counts", err=True)
 
-    def parse_args(ctx: click.Context, args: list[str]) -> list[str]:
-        try:
-            return parse(ctx, args.copy())
-        except click.UsageError as error:
-            source = ctx.get_parameter_source("node")  # None if the command has no such option
-            # For extra arguments, click raises a plain `UsageError`, and none of its subclasses.
-            if type(error) is not click.UsageError or source in (None, ParameterSource.COMMANDLINE):
-                raise
-            _, extra_arguments, _ = command.make_parser(ctx).parse_args(args.copy())
-            may_name_node = any(re.search(r":\d{4,5}$", each) or os.path.isdir(each) for each in args)
-            if not (extra_arguments and may_name_node):
-                raise
-            hint = f"To choose a node, write --node before its address or path: {ctx.command_path} --node HOST:PORT"
-            raise click.UsageError(f"{error.message}. {hint}", ctx) from None
 
-    command.parse_args = parse_args  # type: ignore[method-assign]
+def _refuse_extra_arguments(ctx: click.Context, extra_arguments: list[str], words: list[str]) -> None:
+    """Refuse extra arguments as click would, but mention `--node` if one of the `words` looks like a node."""
+    if not extra_arguments:
+        return
+    message = f"Got unexpected extra {noun_for(len(extra_arguments), 'argument')} ({' '.join(extra_arguments)})"
+    lacks_node = ctx.get_parameter_source("node") not in (None, ParameterSource.COMMANDLINE)  # None: no such option
+    if lacks_node and any(re.search(r":\d{4,5}$", word) or os.path.isdir(word) for word in words):
+        message += f". To choose a node, write --node before its address or path: {ctx.command_path} --node HOST:PORT"
+    ctx.fail(message)
 
 
 class _LazyCommands(Mapping[str, click.Command]):
@@ -155,8 +154,6 @@ class _Commands(click.Group):
                     hint = f"the prefix is an argument: {command} PREFIX"
                 elif command == "set" and not error.possibilities:
                     hint = "if it is the value, write -- before it: set KEY -- -5"
-                elif command == "lock" and not error.possibilities:
-                    hint = "if it belongs to the command, write -- before that: lock NAME -- COMMAND"
                 else:
                     raise
                 raise click.NoSuchOption(option, f"No such option {option}: {hint}", ctx=error.ctx) from None

@@ -18,9 +18,9 @@ from click.core import ParameterSource
 from typing_extensions import override
 
 from replidict.addresses import is_loopback, member_of, split_address
-from replidict.cli.output import Failure, require_stdout
+from replidict.cli.output import Failure, about_credentials, note_change, require_stdout
 from replidict.client.rpc import Client, first_current
-from replidict.errors import OutcomeUnknown, ReplidictError
+from replidict.errors import ReplidictError
 from replidict.messages import client_messages as msg
 from replidict.messages.client_messages import TIMEOUT_MAX
 from replidict.options import OPTION_TYPES, parse_duration, parse_size, warn_of_missing_unit
@@ -67,6 +67,23 @@ def bytes_of(text: str) -> int:
         return parse_size(text)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
+
+
+def words_without_values(command: click.Command, args: Sequence[str]) -> list[str]:
+    """Return the options and the arguments of a command line in their order, without the options' values. If there is a
+    `--`, it is the last word."""
+    options = [each for each in command.params if isinstance(each, click.Option)]
+    names_with_value = {name for option in options if not option.is_flag for name in option.opts}
+    words = []
+    remaining = iter(args)
+    for word in remaining:
+        name = word.partition("=")[0]
+        words.append(name if name in names_with_value else word)
+        if word == "--":
+            break
+        if word in names_with_value:
+            next(remaining, None)
+    return words
 
 
 def hint_without_leader(client: Client, what: str) -> None:
@@ -359,7 +376,8 @@ def _network_connector(nodes: list[str], timeout: float, protection: Protection)
             # Reload the certificates: they may have been replaced during a long `watch`. Don't use
             # `read_certificates`, which requires a node name that a client certificate may lack.
             security = replace(security)
-        client = first_current(nodes if to is None else [to], security, timeout)
+        with about_credentials():
+            client = first_current(nodes if to is None else [to], security, timeout)
         client.warn = warn_once
         return client
 
@@ -392,13 +410,9 @@ def with_client(command: Callable[..., None]) -> Callable[..., None]:
 
 @contextmanager
 def unknown_if_interrupted(client: Client) -> Iterator[None]:
-    """A context manager that raises `OutcomeUnknown` if Ctrl-C interrupts its block after a write was sent."""
+    """A context manager that calls `note_change` at the end of its block if the client has sent a write."""
     try:
         yield
-    except KeyboardInterrupt as error:
+    finally:
         if client.wrote:
-            raise OutcomeUnknown(
-                f"interrupted after the request was sent to {client.address}: it may still take effect. Check before "
-                "trying again"
-            ) from error
-        raise
+            note_change()

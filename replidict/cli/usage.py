@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import shlex
 import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -14,7 +15,7 @@ from replidict.api.for_adapters import fullest_quotas
 from replidict.cli.connecting import connect_without_copy
 from replidict.cli.literals import hint_at_prefix, shown, utf8
 from replidict.cli.options import Protection, as_json_option, node_options, nodes_of, with_connector
-from replidict.cli.output import Failure, print_json, print_table, shortened, size
+from replidict.cli.output import NO_ANSWER, Failure, print_json, print_table, shortened, size
 from replidict.client.rpc import Client, UnreachableError
 from replidict.errors import AccessDenied, ReplidictError
 from replidict.messages import client_messages as msg
@@ -35,7 +36,7 @@ def usage(prefix: str, as_json: bool, node: str, timeout: float, protection: Pro
     Like du, this groups the keys under PREFIX by their next "/". The keys without one share a row, which is named
     PREFIX. Sizes are counted as for the dict's limit.
     """
-    hint_at_prefix(prefix, shown(prefix.rstrip("*")) or "no prefix")
+    hint_at_prefix(prefix, shlex.quote(prefix.rstrip("*")))
     with connect_without_copy(nodes_of(node), timeout, protection) as d:
         with warnings.catch_warnings(record=True, action="always", category=UserWarning) as unreadable:
             groups = d.usage(prefix)
@@ -100,8 +101,8 @@ def clients(connect: Callable[..., Client], as_json: bool) -> None:
     from when a program came to its node. Each key of an update is one write. Locks, lease renewals and reads from a
     program's own copy don't count.
 
-    If a member can't be asked, a warning says so, and --json has it under "missing". This command needs the cluster's
-    secret or a certificate.
+    If a member can't be asked, the exit status is 6, and --json has it under "missing". This command needs the
+    cluster's secret or a certificate.
     """
     answers = _ask_all_members(connect)
     programs: list[ProgramInfo] = []
@@ -114,14 +115,14 @@ def clients(connect: Callable[..., Client], as_json: bool) -> None:
         except ReplidictError as error:
             missing.append({"node": address, "error": str(error)})
             click.echo(printable(f"Warning: the programs of {address} are missing: {error}", 1000), err=True)
-    if len(missing) == len(answers):
-        raise Failure("no member has listed its programs")
     programs = busiest_first(programs)
     if as_json:
         print_json({"clients": [*map(dataclasses.asdict, programs)], "missing": missing})
-        return
-    rows = [(shown(each.name), each.node, each.release, _access(each), each.reads, each.writes) for each in programs]
-    print_table(["program", "node", "release", "access", "reads", "writes"], rows)
+    else:
+        rows = [(shown(one.name), one.node, one.release, _access(one), one.reads, one.writes) for one in programs]
+        print_table(["program", "node", "release", "access", "reads", "writes"], rows)
+    if missing:
+        raise Failure(f"the list is incomplete, because {counted(len(missing), 'member')} can't be asked", NO_ANSWER)
 
 
 def _ask_all_members(connect: Callable[..., Client]) -> dict[str, Future[list[ProgramInfo]]]:

@@ -7,10 +7,12 @@ import pickle
 import sys
 from datetime import timedelta, timezone
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from replidict import ReplicatedDict
+from replidict.cli import literals
 from replidict.cli.formats.exports import BEGIN, END
 from tests.support.clusters import cluster
 from tests.support.command import run, stdout_of
@@ -51,6 +53,17 @@ def test_jobs_are_listed_retried_and_cancelled(node):
     assert run(node, "jobs", "q/", "--state", "running").stderr == ""
     node.stream("s/").append(1)
     assert "are a stream, not a queue" in run(node, "jobs", "s/").stderr
+
+
+def test_a_large_value_is_cut_before_it_is_formatted(node, monkeypatch):
+    """Formatting all of it would take seconds."""
+    for value in ("x" * 100_000, {"rows": list(range(100_000))}):
+        node.queue("large/").put(value)
+    shown = Mock(wraps=literals.shown)
+    monkeypatch.setattr(literals, "shown", shown)
+    listed = stdout_of(node, "jobs", "large/")
+    assert "x" * 37 + "..." in listed and "{'rows': [0, 1, 2, 3, 4, 5, 6, 7, 8, ..." in listed
+    assert max(len(repr(call.args)) for call in shown.call_args_list) < 1000
 
 
 def test_without_a_prefix_the_queues_are_listed(node):

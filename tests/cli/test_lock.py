@@ -10,11 +10,12 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack
+from unittest.mock import Mock
 
 import psutil
 import pytest
 
-from replidict import ReplicatedDict
+from replidict import AccessDenied, ReplicatedDict
 from replidict.cli import lock as lock_module
 from replidict.cli.lock import LEFTOVER_SECONDS
 from tests.support.clusters import QUICK, free_addresses, standing_still, wait_until, without_a_quorum
@@ -159,6 +160,19 @@ def test_other_failures_have_other_statuses(d, tmp_path):
     for wrong in (["job"], ["", "true"], ["job", "--no-wait", "--wait", "1", "true"], ["job", "--ttl", "inf", "true"]):
         assert run(d, "lock", *wrong).exit_code == USAGE_ERROR
     assert "write -- before" in run(d, "lock", "job", "ls", "-l").stderr
+
+
+def test_options_may_stand_anywhere_before_the_command(d):
+    """The `--` is needed only if the command has options. A value of an option is not mistaken for the command."""
+    for line in ("--ttl 5 job true", "job --ttl 5 --shared true", "job --ttl=5 -- true -h", "-- job true -h", "job -h"):
+        assert run(d, "lock", *line.split()).exit_code == 0, line
+
+
+def test_a_failure_after_the_command_has_run(d, monkeypatch):
+    """If the lock can't be released, the status doesn't say that nothing was done."""
+    monkeypatch.setattr(lock_module.Lock, "release", Mock(side_effect=AccessDenied("the token was revoked")))
+    done = run(d, "lock", "job", "--", "true")
+    assert done.exit_code == lock_module.LOST and "The command has exited with status 0" in done.stderr
 
 
 def test_signals_are_passed_on(d, start):

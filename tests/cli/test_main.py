@@ -28,8 +28,8 @@ from replidict.errors import (
 )
 from replidict.security import security_for
 from replidict.testing import Cluster
-from tests.support.clusters import free_addresses
-from tests.support.command import stdout_of
+from tests.support.clusters import cluster, free_addresses
+from tests.support.command import run, stdout_of
 from tests.support.serving import COMMAND, environment
 
 
@@ -117,9 +117,15 @@ SERVE = "serve --addr localhost:{port} --http :{port} --bootstrap"
         ("set k --litera", "Did you mean"),
         ("keys --prefix a/", "the prefix is an argument: keys PREFIX"),
         ("export --prefix=a/", "the prefix is an argument: export PREFIX"),
-        (f"{SERVE} --election-timeout 0.1 --heartbeat 1", "--election-timeout 0.1: must be at least 3 heartbeats (--h"),
-        (f"{SERVE} --heartbeat 0", "Error: --heartbeat 0.0: must be a positive number"),
-        ("keys --cert c --cert-key k --ca a --cert-name ''", "Error: --cert-name ('',): must hold names"),
+        (f"{SERVE} --election-timeout 0.1 --heartbeat 1", "election_timeout= is --election-timeout, heartbeat= is"),
+        (f"{SERVE} --heartbeat 0", "positive number below 2**40\nHint: on the command line, heartbeat= is --heart"),
+        ("keys --cert c --cert-key k --ca a --cert-name ''", "Hint: on the command line, names= is --cert-name\n"),
+        # Without `--`, click would take an option of the job for one of `lock`, or drop a later `--`.
+        *(
+            (f"lock {line}", "write -- before the command")
+            for line in ("n pg_dump -h db", "n job --timeout 60", "--ttl 5 n job --wait=5", "n git log -- file")
+        ),
+        ("lock pg_dump -h db", "lock NAME [OPTIONS] -- COMMAND"),
     ],
 )
 def test_a_wrong_command_line(line: str, why: str) -> None:
@@ -130,27 +136,32 @@ def test_a_wrong_command_line(line: str, why: str) -> None:
     assert done.exit_code == 2 and why in done.stderr and "Traceback" not in done.output, done.output
 
 
-@pytest.mark.parametrize(
-    ("raised", "printed"),
-    [
-        ("TLS(cert='c', key='k'): not a PEM certificate", "--cert 'c', --cert-key 'k': not a PEM certificate"),
-        (
-            "TLS(cert='c'): it names neither h nor one of names=()",
-            "--cert 'c': it names neither h nor one of --cert-name ()",
-        ),
-        ("give nodes and clients the same tls= or secret=", "give nodes and clients the same --cert or --secret-file"),
-        ("leave out peers= here, and give join=a:1", "leave out --peer here, and give --join a:1"),
-        ("let it join with voter=False", "let it join with --no-vote"),
-        ("the key 'a key=1' in /data/ca=2 can't have 'join='", None),
-        ("longer than Options(max_key_bytes=1): split it", None),
-        ("SQLite finds it damaged: Failed to read ptrmap key=8", None),
-    ],
-)
-def test_errors_name_flags(raised: str, printed: str | None) -> None:
-    """An error names the flag instead of the Python argument. Keys, paths and arguments without a flag are kept."""
+def test_an_error_is_never_rewritten() -> None:
+    """A key may look like a Python argument."""
+    message = """the value of 'it\\'s "x" zone=eu' is not a number"""
     with pytest.raises(click.ClickException) as caught, errors_as_messages():
-        raise SecurityError(raised)
-    assert caught.value.message == (printed or raised)
+        raise ReplidictError(message)
+    assert caught.value.message == message
+
+
+@pytest.mark.parametrize("line", ["get k", "quota list"], ids=["a client", "a dict"])
+@pytest.mark.parametrize("secret", [None, "x" * 32], ids=["no secret", "another secret"])
+def test_an_error_from_the_node_names_the_flags(tmp_path: Path, line: str, secret: str | None) -> None:
+    """The node's message names Python's arguments. A hint says which flags they are."""
+    with cluster(tmp_path, 1, secret="s" * 32) as (node,):
+        done = run(node, *line.split(), "--timeout", "1", REPLIDICT_SECRET=secret)
+    assert done.exit_code == 7 and done.stderr.endswith("line, tls= is --cert, secret= is --secret-file\n")
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["keys", "export", "usage", "jobs", "delete --prefix", "token create t --read", "watch --prefix"],
+)
+def test_the_hint_at_a_prefix_is_quoted_for_the_shell(tmp_path: Path, monkeypatch, line: str) -> None:
+    """Otherwise, a pasted hint would name other keys."""
+    monkeypatch.setattr("replidict.cli.keys.follow", lambda *_, **__: (change for change in ()))
+    with cluster(tmp_path, 1) as (node,):
+        assert "'cache$old/'\n" in run(node, *line.split(), "cache$old/*").stderr
 
 
 @pytest.mark.slow
@@ -177,9 +188,8 @@ def test_one_key_is_singular(tmp_path: Path) -> None:
         assert " 1 key: " in repr(d)
 
 
-def test_an_error_that_names_the_flags_itself_is_kept() -> None:
-    """The error for an unprotected address names both `secret=` and `--secret-file`. The command keeps that text,
-    instead of replacing the argument's name with the flag."""
+def test_the_error_for_an_unprotected_address_names_the_flags_itself() -> None:
+    """It names both `secret=` and `--secret-file`."""
     with pytest.raises(click.ClickException, match=r"same secret=.*--secret-file"), errors_as_messages():
         security_for("192.0.2.1:7000", None, None, False)
 

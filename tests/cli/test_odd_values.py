@@ -29,12 +29,14 @@ def test_keys_marks_a_value_that_json_cannot_represent(tmp_path):
 
 
 def test_a_node_with_a_codec_lists_past_a_value_that_it_cannot_convert(tmp_path):
-    """`keys` and `jobs` go on, but an export fails, because it must be complete."""
+    """`keys` and `jobs` go on, but an export fails, because it must be complete. `keys` skips the key, so it ends with
+    status 1."""
     with cluster(tmp_path, 1, codec=PICKLE, timeout=30) as (node,):
         node.queue("q/").put(range(3))
         node.queue("q/").put("plain")
         listed = run(node, "keys", "--values")
         assert listed.stdout.endswith("plain\n") and "custom codec" in listed.stderr
+        assert listed.exit_code == run(node, "keys", "--values", "--json").exit_code == 1
         odd, plain = json.loads(stdout_of(node, "jobs", "q/", "--json"))["jobs"]
         assert "custom codec" in odd["unshown"] and plain["value"] == "plain"
         assert run(node, "export").exit_code == 1

@@ -308,6 +308,14 @@ def test_other_standard_streams_that_fail(nodes: list[Dict], tmp_path: Path) -> 
     assert shell(nodes[0], f"replidict backup {tmp_path / 'b'} 2>&-").returncode == 0
 
 
+@pytest.mark.parametrize("line", ["get --raw", "get", "keys --values"])
+def test_a_short_write_is_a_failure(nodes: list[Dict], tmp_path: Path, line: str) -> None:
+    """That also holds with PYTHONUNBUFFERED. A limit on the file's size stands in for a full disk."""
+    nodes[0][KEY] = "x" * 300_000
+    done = shell(nodes[0], f"ulimit -f 100; PYTHONUNBUFFERED=1 replidict {line} {KEY} > {tmp_path / 'out'}")
+    assert (done.returncode, done.stderr) == (1, "Error: standard output: File too large\n")
+
+
 def test_a_reader_that_is_gone(nodes: list[Dict]) -> None:
     """If standard output is a pipe that nobody reads, a command that has changed something says so, and exits with
     status 4. Others exit silently with status 1."""

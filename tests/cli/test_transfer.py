@@ -14,17 +14,15 @@ from typing import Any
 
 import pytest
 
-from replidict.cli import export, import_file
-from replidict.cli.export import Output
+from replidict.cli import import_file, spooling
 from replidict.cli.formats.exports import BEGIN, END
 from replidict.cli.import_file import BATCH, Checked
-from replidict.cli.keys import _pages
+from replidict.cli.spooling import Output
 from replidict.errors import EncodingError
 from replidict.fsm.values.codec import decode, encode
 from replidict.messages import client_messages as msg
 from replidict.node.serving import request_handler
-from replidict.transport import admission
-from tests.support.clusters import Dict, client_of, cluster, wait_until, wire_of
+from tests.support.clusters import Dict, client_of, cluster
 from tests.support.command import run, stdout_of
 from tests.support.values import exactly_equal
 
@@ -77,7 +75,7 @@ def test_an_export_is_of_one_moment(node: Dict, monkeypatch: pytest.MonkeyPatch)
 def test_a_reader_that_pauses_gets_everything(monkeypatch: pytest.MonkeyPatch) -> None:
     """If the reader of `export` pauses, as a pager does, writing the output doesn't block, so the node is not kept
     waiting. The reader still gets everything."""
-    monkeypatch.setattr(export, "PIPE_TIMEOUT", 0.01)
+    monkeypatch.setattr(spooling, "PIPE_TIMEOUT", 0.01)
     ours, theirs = os.pipe()
     with open(theirs, "w") as standard, open(ours, "rb") as pager:
         monkeypatch.setattr(sys, "stdout", standard)
@@ -94,7 +92,7 @@ def test_a_reader_that_pauses_gets_everything(monkeypatch: pytest.MonkeyPatch) -
 def test_a_slow_reader_keeps_no_node_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     """If the reader of `export` is slow but never pauses for long, writing the output still returns early, so the node
     is not kept waiting."""
-    monkeypatch.setattr(export, "PIPE_TIMEOUT", 0.1)
+    monkeypatch.setattr(spooling, "PIPE_TIMEOUT", 0.1)
     ours, theirs = os.pipe()
     written = threading.Event()
 
@@ -228,20 +226,6 @@ def test_keys_with_their_values(node: Dict) -> None:
     assert json.loads(stdout_of(node, "keys", "--values", "--json", "a")) == {
         "entries": [{"key": "a", "value": {"x": [1]}}]
     }
-
-
-@pytest.mark.slow
-def test_a_pager_that_pauses_misses_no_key(node: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the node disconnects `keys` because nobody reads its output, the command reconnects, and lists the remaining
-    keys."""
-    node.update({number: bytes(1_000_000) for number in range(30)})  # more than the sockets hold
-    found = _pages(lambda: client_of(node), True, "", None, None, True)
-    listed = [next(found)]
-    with monkeypatch.context() as impatient:
-        impatient.setattr(admission, "STALL_MAX", 0.1)
-        wait_until(lambda: not len(wire_of(node).clients), "the node has disconnected it")
-    listed += found
-    assert [decode(entry.key) for entry in listed] == list(range(30))
 
 
 def test_delete_everything_with_a_prefix(node: Dict) -> None:

@@ -83,7 +83,7 @@ def test_clients_counts_the_keys_written_and_not_the_upkeep_of_locks(tmp_path):
 @pytest.mark.slow
 def test_clients_lists_the_programs_of_all_members(tmp_path, monkeypatch):
     """`clients` lists the programs that are connected to any member, with their credentials and their counts of reads
-    and writes. It names a member that is down."""
+    and writes. It names a member that is down, and then exits with status 6."""
     with cluster(tmp_path, secret=[NEW, OLD]) as nodes, ExitStack() as stack:
         addresses = [node.status().address for node in nodes]
 
@@ -92,7 +92,7 @@ def test_clients_lists_the_programs_of_all_members(tmp_path, monkeypatch):
             return stack.enter_context(ReplicatedDict.connect(addresses[number], copy=False, timeout=60, **credentials))
 
         def listed():
-            return json.loads(stdout_of(nodes[0], "clients", "--json", REPLIDICT_SECRET=NEW))
+            return json.loads(run(nodes[0], "clients", "--json", REPLIDICT_SECRET=NEW).stdout)
 
         # The reader has the old secret, and an escape sequence in its name. The writer has a token.
         reader = connect(0, "reader\x1b[2J", secret=OLD)
@@ -111,6 +111,7 @@ def test_clients_lists_the_programs_of_all_members(tmp_path, monkeypatch):
         done = run(nodes[0], "clients", REPLIDICT_SECRET=NEW)
         _, first, second = done.stdout.splitlines()
         assert "token billing" in first and "old secret" in second and second.startswith("reader?[2J")
+        assert done.exit_code == 6
         assert f"the programs of {addresses[2]} are missing: no connection" in done.stderr
         assert [each["node"] for each in listed()["missing"]] == [addresses[2]]
         reader.close()

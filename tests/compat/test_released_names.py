@@ -33,6 +33,7 @@ EXPLAINED = {
     r"replidict\.errors\.(brief|counted|from_signal|ignoring|noun_for|printable|reraise_signal)\b": (
         "internal helpers, which no page has named"
     ),
+    r"^replidict\.errors\.NoCredentials\b": "an internal subclass, which no page has named",
     r"^default .*\.transaction linearizable=False$": "a listed break: a block begins from an up-to-date copy",
     r"\.(LeaseLost|LockLost) < NotCommitted$": "a listed break: they are a NotCommitted only if they refuse a write",
 }
