@@ -121,24 +121,35 @@ def keys_in_order(
     in encoded form, sorted by their bytes. If there is a prefix, the second list is empty. If `after` is bytes, it is
     one of these encoded keys, and the first list is empty.
     """
+    return keys_with_view(machine, [prefix], after, limit)[:2]
 
-    def read(index: KeyIndex, view: FrozenView) -> tuple[list[str], list[bytes]] | None:
-        """Return the two lists, or None if the caller must try again."""
-        str_keys = [] if isinstance(after, bytes) else _page(index, view, prefix, after, limit)
-        if str_keys is None:
-            return None
-        remaining = None if limit is None else limit - len(str_keys)
-        if prefix or remaining == 0:
-            return str_keys, []
+
+def keys_with_view(
+    machine: StateMachine, prefixes: Sequence[str], after: str | bytes | None, limit: int | None
+) -> tuple[list[str], list[bytes], FrozenView]:
+    """Like `keys_in_order`, for sorted prefixes that don't overlap. Also returns a view that has the keys' items."""
+
+    def read(index: KeyIndex, view: FrozenView) -> tuple[list[str], list[bytes], FrozenView] | None:
+        """Return None if the caller must try again."""
+        str_keys: list[str] = []
+        remaining = limit
+        for prefix in prefixes:
+            page = [] if isinstance(after, bytes) else _page(index, view, prefix, after, remaining)
+            if page is None:
+                return None
+            str_keys += page
+            remaining = None if limit is None else limit - len(str_keys)
+        if "" not in prefixes or remaining == 0:
+            return str_keys, [], view
         after_encoded = after if isinstance(after, bytes) else None
         other_keys = index.others(after_encoded, remaining)
         if other_keys is None:
             return None  # the index is busy
         if any(type(key) is not str for key in view.changed_keys()):
             return None  # the index no longer matches the view
-        return str_keys, other_keys
+        return str_keys, other_keys, view
 
-    return _with_view(machine, prefix, read)
+    return _with_view(machine, prefixes[0] if len(prefixes) == 1 else "", read)
 
 
 def pairs_in_order(

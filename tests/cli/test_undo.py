@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner
 
-from replidict import Archive, DiskFull, ReplicatedDict, StorageError
+from replidict import Archive, DiskFull, NotCommitted, ReplicatedDict, StorageError
 from replidict.calls.revert import Reverting
 from replidict.cli.main import main
 from replidict.fsm.commands import Configuration
@@ -319,8 +319,8 @@ def test_a_dry_run_lists_what_would_become_of_each_key(overwritten):
 
 @pytest.mark.slow
 @pytest.mark.further_cases_exhaustive
-@pytest.mark.parametrize("failure", [DiskFull, KeyboardInterrupt])
-def test_a_revert_that_ends_halfway_says_that_it_can_be_repeated(overwritten, monkeypatch, failure):
+@pytest.mark.parametrize(("failure", "status"), [(NotCommitted, 4), (DiskFull, 5), (KeyboardInterrupt, 4)])
+def test_a_revert_that_ends_halfway_says_that_it_can_be_repeated(overwritten, monkeypatch, failure, status):
     """After an error or Ctrl-C, the user learns that some keys may have been reverted. A second run does the rest."""
     write_part = Reverting._write_part
 
@@ -330,7 +330,7 @@ def test_a_revert_that_ends_halfway_says_that_it_can_be_repeated(overwritten, mo
 
     monkeypatch.setattr(Reverting, "_write_part", write_one_part)
     done = run("revert", overwritten, "--at", 1)
-    assert done.exit_code != 0 and "It is safe to revert again" in done.stderr
+    assert done.exit_code == status and "It is safe to revert again" in done.stderr
     monkeypatch.undo()
     assert run("revert", overwritten, "--at", 1).exit_code == 0
     with ReplicatedDict(overwritten, options=QUICK) as d:
