@@ -6,6 +6,7 @@ import os
 import queue
 import sqlite3
 import sys
+import time
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
@@ -75,7 +76,7 @@ def test_a_backup(tmp_path: Path, release: str, name: str) -> None:
         (backup,) = unpacked(release, "backup", tmp_path).iterdir()
     else:
         (backup,) = (unpacked(release, "closed", tmp_path) / "snapshots").iterdir()
-    ReplicatedDict.restore(backup, tmp_path / "restored")
+    ReplicatedDict.restore(backup, tmp_path / "restored", count_downtime=False)
     with closing(sqlite3.connect(tmp_path / "restored" / FILE_NAME)) as db:
         assert schema.has_system_rows(schema.format_of(db)), "tokens of locks go on above all that were granted"
     assert content_after_opening(tmp_path / "restored") == expected(release, name)
@@ -186,11 +187,26 @@ def test_an_archive_and_a_local_history(tmp_path: Path, release: str, name: str)
     keys, jobs and tokens."""
     source = unpacked(release, name, tmp_path)
     assert Archive(source).at(1)["int"] == -7
-    ReplicatedDict.restore(source, tmp_path / "restored")
+    ReplicatedDict.restore(source, tmp_path / "restored", count_downtime=False)
     assert content_after_opening(tmp_path / "restored") == expected(release, name)
     with ReplicatedDict[Any, Any](tmp_path / "restored") as d:
         assert_has_job_states_and_types(d)
         assert [(token.name, token.read, token.write) for token in d.tokens()] == [("web", ("flags/",), ("web/",))]
+
+
+@pytest.mark.parametrize(
+    ("release", "name"),
+    [*((each, "backup") for each in EARLIER_LEVELS), *((each, "archive") for each in since("0.5.0"))],
+)
+def test_a_restore_counts_the_age_of_old_data(tmp_path: Path, monkeypatch, release: str, name: str) -> None:
+    """Two days from now, Celery's result has expired, and no other key has."""
+    path = unpacked(release, name, tmp_path)
+    later = time.time() + 2 * 86400
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time", lambda: later)
+        ReplicatedDict.restore(next(path.iterdir()) if name == "backup" else path, tmp_path / "restored")
+    with ReplicatedDict[Any, Any](tmp_path / "restored") as d:
+        assert content_of(d) == [row for row in expected(release, name) if row[0] != "'celery/results/finished'"]
 
 
 def assert_has_celery_backlog(d: Any) -> None:
@@ -211,7 +227,8 @@ def test_quotas_and_a_celery_backlog(tmp_path: Path, release: str, name: str) ->
     their queue and their order."""
     path = unpacked(release, name, tmp_path)
     if name in ("backup", "archive"):
-        ReplicatedDict.restore(path / f"{release}.db" if name == "backup" else path, tmp_path / "restored")
+        source = path / f"{release}.db" if name == "backup" else path
+        ReplicatedDict.restore(source, tmp_path / "restored", count_downtime=False)
         path = tmp_path / "restored"
     with ReplicatedDict[Any, Any](path) as d:
         cache = d.sub("cache/")

@@ -37,6 +37,7 @@ def check_archive(source: Contents, progress: Progress) -> CheckedArchive:
         progress(done / len(checks) / 2)
     latest = None
     with _collecting_damage(damage):
+        source.refuse_overlap()
         latest = state_at(source, None, DEFAULT_CODEC, share_of(progress, 0.5, 1))
     replayable_ends = sorted({source.reach(file.index) for file in source.snapshots})
     gaps = [gap for end in replayable_ends for gap in gap_after(source, end)]

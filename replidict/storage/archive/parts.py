@@ -7,7 +7,7 @@ Rules:
    and renew the id. A cluster that is created again at the same addresses may have the same id, but not the identity.
 2. Readers get the latest part. They are warned of its *rivals*: parts that were still written when it had begun. The
    latest part may then be that of a test cluster, but it is more often that of a successor, and both look the same.
-   Only if two parts have the highest number, none is the latest, and a person must choose.
+   So a restore is refused until a person chooses. If two parts have the highest number, any read is refused.
 3. A folder counts only once it has a complete file.
 """
 

@@ -295,6 +295,7 @@ def state_at(source: Contents, when: When, codec: Codec, progress: Progress = no
     """Return the state at a revision, at a time, or at the end. Raises `HistoryLost` or `StorageError`."""
     if isinstance(when, dt.datetime) and when.timestamp() > max(time.time(), source.written) + 60:
         logger.warning("%s is in the future, so the latest state of %s is used. Check its time zone", when, source.name)
+    source.warn_of_overlap()
     replay = _state_in_any_part(source, when, codec, progress)
     replay.highest_revision = max((file.revision for file in source.snapshots), default=0)
     return replay

@@ -1,4 +1,4 @@
-"""A restore says how late the deadlines of an old state will be."""
+"""A restore gives back only what is still valid, from the history that is meant."""
 
 import json
 import time
@@ -6,25 +6,28 @@ from functools import partial
 
 import pytest
 
-from replidict import ReplicatedDict
+from replidict import Archive, ReplicatedDict, StorageError
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.node.lifecycle import node_runner
+from replidict.storage.archive.checking import check_archive
+from replidict.storage.archive.replay import reading
 from tests.support.clusters import QUICK
 from tests.support.command import stdout_of
 
 WEEK = 7 * 86400
 
-WITH_DEADLINE = {
-    "ttl": lambda d: d.set("session", 1, ttl=600),
-    "expiring token": lambda d: d.create_token("guest", read="", ttl=600),
-    "delayed job": lambda d: d.queue("jobs/").put(1, delay=600),
-}
 
-
-def without_deadline(d):
+def with_deadlines(d):
+    d.set_many({"session/1": 1, "session/2": 2}, ttl=600)
     d.set("present", 1, lease=d.lease(ttl=600))
-    d.create_token("staff", read="")
-    d.queue("jobs/").put(1, priority=1)
+    d.set("offer", 1, ttl=2 * WEEK)
+    d.create_token("guest", read="", ttl=600)
+    d.create_token("staff", read="", ttl=2 * WEEK)
+    d.queue("jobs/").put(1, delay=600)
+
+
+def files_of(source):
+    return {path: path.read_bytes() for path in [source, *source.rglob("*")] if path.is_file()}
 
 
 @pytest.fixture
@@ -45,30 +48,128 @@ def save(tmp_path, monkeypatch):
     return save
 
 
-@pytest.mark.parametrize("kind", WITH_DEADLINE)
-def test_each_kind_of_deadline_is_reported(save, caplog, kind):
-    """That holds for every source."""
-    for source in save(WITH_DEADLINE[kind], WEEK):
+def test_the_time_since_the_restored_state_counts(save, caplog):
+    """That holds for every source and every kind of deadline, and the source stays as it is."""
+    for source in save(with_deadlines, WEEK):
         caplog.clear()
+        before = files_of(source)
         ReplicatedDict.restore(source, source.with_suffix(".new"))
-        assert "about 7 days late" in caplog.text
+        assert files_of(source) == before
+        # Closing the dict has ended the lease, but the backup still has it.
+        assert f"expired meanwhile: {3 if source.is_file() else 2} keys and 1 token." in caplog.text
+        assert "7 days old" in caplog.text and "count_downtime=False" in caplog.text
+        with ReplicatedDict(source.with_suffix(".new"), options=QUICK) as d:
+            assert not any(key in d for key in ("session/1", "session/2", "present"))
+            assert d.ttl("offer") == pytest.approx(WEEK, abs=120)
+            assert [token.name for token in d.tokens()] == ["staff"]
+            assert d.queue("jobs/").get(timeout=60).value == 1
 
 
 @pytest.mark.parametrize(
-    ("fill", "seconds_ago"),
-    [(without_deadline, WEEK), *((WITH_DEADLINE["ttl"], seconds) for seconds in (3400, -WEEK, time.time() - WEEK))],
-    ids=["no deadline", "recent", "clock ahead", "clock not set"],
+    ("seconds_ago", "count_downtime"),
+    [(WEEK, False), (-WEEK, True), (time.time() - WEEK, True)],
+    ids=["count_downtime=False", "clock ahead", "clock not set"],
 )
-def test_other_restores_are_silent(save, caplog, fill, seconds_ago):
-    """Nothing will be late by much, or the state's age is unknown."""
-    for source in save(fill, seconds_ago):
-        ReplicatedDict.restore(source, source.with_suffix(".new"))
-    assert "delayed jobs" not in caplog.text
+def test_time_that_does_not_count(save, caplog, seconds_ago, count_downtime):
+    """The deadlines keep the time that they had left, if that is asked for or the state's age is unknown."""
+    for source in save(with_deadlines, seconds_ago):
+        ReplicatedDict.restore(source, source.with_suffix(".new"), count_downtime=count_downtime)
+        with ReplicatedDict(source.with_suffix(".new"), options=QUICK) as d:
+            assert 480 < d.ttl("session/1") <= 600
+            assert {token.name for token in d.tokens()} == {"guest", "staff"}
+    assert "expired" not in caplog.text
 
 
-def test_the_warning_changes_neither_the_status_nor_the_json(save, tmp_path, caplog):
-    """Scripts that restore keep working."""
-    save(WITH_DEADLINE["ttl"], 3700)
-    printed = stdout_of("", "restore", tmp_path / "archive", tmp_path / "new", "--json")
+@pytest.mark.parametrize("flags", [[], ["--no-count-downtime"]])
+def test_the_command_says_what_has_expired(save, tmp_path, caplog, flags):
+    """That changes neither its status nor its JSON."""
+    save(lambda d: d.set("session", 1, ttl=600), 3700)
+    printed = stdout_of("", "restore", tmp_path / "archive", tmp_path / "new", "--json", *flags)
     assert json.loads(printed) == {"done": True, "path": str(tmp_path / "new"), "address": None}
-    assert "minutes late" in caplog.text
+    assert ("expired meanwhile: 1 key." in caplog.text) == (not flags)
+    with ReplicatedDict(tmp_path / "new", options=QUICK) as d:
+        assert ("session" in d) == bool(flags)
+
+
+def tokens_restored(source, at):
+    ReplicatedDict.restore(source, source.with_suffix(".new"), at=at)
+    with ReplicatedDict(source.with_suffix(".new"), options=QUICK) as d:
+        return {token.name: ([*token.read], [*token.write], token.ttl is not None) for token in d.tokens()}
+
+
+def test_an_earlier_state_keeps_only_the_tokens_and_rights_of_the_latest(save):
+    """Neither a revocation nor a narrowing is undone, and nothing that was granted later is kept."""
+
+    def fill(d):
+        for name in ("same", "revoked", "replaced", "narrowed", "widened", "demoted", "limited"):
+            d.create_token(name, read=["config/"], write=["mail/"])
+        d["good"] = 1
+        d["mistake"] = 1
+        d.revoke_token("revoked")
+        d.revoke_token("replaced")
+        d.create_token("replaced", write=[""])
+        d.update_token("narrowed", read=[], write=["mail/out/"])
+        d.update_token("widened", write=[""])
+        d.update_token("demoted", read=["mail/"], write=[])
+        d.update_token("limited", ttl=600)
+
+    node, archive, _ = save(fill, 0)
+    for source in (node, archive):
+        assert tokens_restored(source, at=1) == {
+            "same": (["config/"], ["mail/"], False),
+            "narrowed": ([], ["mail/out/"], False),
+            "widened": (["config/"], ["mail/"], False),
+            "demoted": (["mail/"], [], False),
+            "limited": (["config/"], ["mail/"], True),
+        }
+
+
+def test_a_damaged_end_hides_no_earlier_revocation(tmp_path, caplog):
+    """An earlier state can still be restored, and a warning says that later revocations are unknown."""
+    archive = tmp_path / "archive"
+    with ReplicatedDict(tmp_path / "node", archive=archive, options=QUICK) as d:
+        d.create_token("leaked", write=[""])
+        d.create_token("staff", read=[""])
+        d["good"] = 1
+        d["mistake"] = 1
+        d.revoke_token("leaked")
+    with ReplicatedDict(tmp_path / "node", archive=archive, options=QUICK) as d:
+        d["last"] = 1
+    max(archive.glob("*/*.log")).write_bytes(b"damaged")
+    assert [*tokens_restored(archive, at=1)] == ["staff"]
+    assert "revocations may be unknown" in caplog.text
+
+
+def test_histories_that_overlap_are_not_restored(tmp_path, monkeypatch):
+    """A rehearsal has uploaded beside the real cluster. The error names both folders, and either can be restored."""
+    archive = tmp_path / "archive"
+
+    def write(name, price, seconds_ago):
+        def wall_clock():
+            return time.time() - seconds_ago
+
+        with monkeypatch.context() as patch:
+            patch.setattr(DictCopy, "wall_clock", staticmethod(wall_clock))
+            patch.setattr(node_runner, "Uploader", partial(node_runner.Uploader, now=wall_clock))
+            with ReplicatedDict(tmp_path / name, archive=archive, options=QUICK) as d:
+                return d.set("price", price)
+
+    write("real", 1, 3000)
+    ReplicatedDict.restore(archive, tmp_path / "rehearsal")
+    rehearsed = write("rehearsal", 0, 2000)
+    write("real", 2, 1000)
+    real, rehearsal = sorted(archive.iterdir())
+    for at in (None, 1):
+        with pytest.raises(StorageError, match=f"overlap.*{rehearsal.name}.*{real.name}"):
+            ReplicatedDict.restore(archive, tmp_path / "new", at=at)
+    assert not (tmp_path / "new").exists()
+    checked = reading(archive, partial(check_archive, progress=lambda done: None))
+    assert checked.latest is None and "overlap" in checked.damage[0]
+
+    # The real cluster is restored. Its successor can be restored in its turn, but not a state of the rehearsal.
+    ReplicatedDict.restore(real, tmp_path / "new")
+    assert Archive(tmp_path / "new").at() == {"price": 2}
+    write("new", 3, 0)
+    ReplicatedDict.restore(archive, tmp_path / "newer")
+    with pytest.raises(StorageError, match="overlap"):
+        ReplicatedDict.restore(archive, tmp_path / "earlier", at=rehearsed)
