@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -15,13 +16,16 @@ from replidict.messages.peer_messages import Entry
 from replidict.node.backups import Backups
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
+from replidict.storage.archive.node_files import SEEN
+from replidict.storage.archive.places import Folder
 from replidict.storage.archive.upload import NodeFacts, UploadOrigin
-from replidict.storage.atomic_files import private, remove
+from replidict.storage.atomic_files import make_private, private, remove
 from replidict.storage.directory import FILE_NAME
+from replidict.storage.disk_space import spare_reserve
 from replidict.storage.snapshot import Snapshot
 
 UPLOADING = "uploading-"
-"""The prefix of a snapshot's temporary file, which stays in the node's directory until it is uploaded."""
+"""The prefix of a snapshot's temporary file, which stays in the node's directory until it is uploaded or checked."""
 
 ATTEMPT = f"{UPLOADING}log"
 """While a run uploads its first segment, and that is large, this file has the index of the segment's first entry."""
@@ -40,8 +44,19 @@ class NodeOrigin(UploadOrigin):
         self.stalled_at = None
         with suppress(OSError, ValueError):
             self.stalled_at = int((directory / ATTEMPT).read_bytes())
+        self.seen_folder = None
+        with suppress(OSError):
+            self.seen_folder = os.fsdecode((directory / SEEN).read_bytes())
         for file in directory.glob(f"{UPLOADING}*"):
             remove(file)
+
+    @override
+    def note_seen(self, folder: str) -> None:
+        self.seen_folder = folder
+        directory = Folder(self._directory)
+        directory.may_create = False
+        with suppress(OSError):  # a full disk must not stop the upload, and the next run tries again
+            directory.write(SEEN, os.fsencode(folder))
 
     @override
     def note_attempt(self, index: int | None) -> None:
@@ -87,8 +102,21 @@ class NodeOrigin(UploadOrigin):
     @override
     @contextmanager
     def snapshot(self) -> Iterator[Snapshot]:
+        with self._temporary_path() as path:
+            yield self._backups.write(path, self._directory)
+
+    @override
+    @contextmanager
+    def temporary_file(self, size: int) -> Iterator[Path]:
+        spare_reserve(self._directory, size)
+        with self._temporary_path() as path:
+            make_private(path)
+            yield path
+
+    @contextmanager
+    def _temporary_path(self) -> Iterator[Path]:
         path = self._directory / f"{UPLOADING}{secrets.token_hex(4)}"
         try:
-            yield self._backups.write(path, self._directory)
+            yield path
         finally:
             remove(path)

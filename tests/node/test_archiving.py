@@ -453,6 +453,7 @@ def test_the_lag_of_an_idle_dict_grows_if_its_archive_fails(tmp_path, archive, w
     with ReplicatedDict(tmp_path / "node", archive=archive, options=replace(OFTEN, archive_retain=4.0)) as d:
         increment_n(d, 1)
         wait_until_uploaded(d)
+        [part] = archive.iterdir()
         if fault == "is lost":
             weather.is_full = True
             archive.rename(tmp_path / "lost")
@@ -461,8 +462,47 @@ def test_the_lag_of_an_idle_dict_grows_if_its_archive_fails(tmp_path, archive, w
         wait_until(lambda: d.status().archive_lag, "there is a lag")
         weather.is_full = False
         weather.error = None
+        part.mkdir(parents=True, exist_ok=True)
         wait_until_uploaded(d)
         assert Archive(archive).at() == {"n": 1}
+
+
+def test_a_restarted_node_does_not_create_its_archive_again(tmp_path, archive, monkeypatch, caplog):
+    """The share may not be mounted. The error names the folder to create, if the archive was deleted on purpose."""
+    monkeypatch.setattr(archiving, "RETRY_AFTER", 0.05)
+    with ReplicatedDict(tmp_path / "node", archive=archive) as d:
+        increment_n(d, 1)
+    [part] = archive.iterdir()
+    shutil.rmtree(archive)
+    with ReplicatedDict(tmp_path / "node", archive=archive, options=OFTEN) as d:
+        increment_n(d, 1)
+        wait_until(lambda: f"create the folder {part}" in caplog.text, "the error is logged")
+        assert d.status().archive_lag > 0 and not archive.exists()
+        part.mkdir(parents=True)
+        wait_until_uploaded(d)
+    assert has_every_revision(archive, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", ["{}", "local://{}"], ids=["folder", "url"])
+def test_a_snapshot_with_a_bad_sector_does_not_replace_the_log(tmp_path, archive, monkeypatch, caplog, form):
+    """Pruning checks the snapshot's content, and leaves no download behind."""
+
+    def run(retain):
+        options = Options(archive_retain=retain)
+        with ReplicatedDict(tmp_path / "node", archive=form.format(archive.as_posix()), options=options) as d:
+            return d.increment("n")
+
+    # The first run uploads a snapshot, and no later one does.
+    is_due = iter([True])
+    monkeypatch.setattr(upload.Uploader, "_is_snapshot_due", lambda self: next(is_due, False))
+    run(retain=3600.0)
+    [snapshot] = archive.glob("*/*.db")
+    content = snapshot.read_bytes()
+    snapshot.write_bytes(content[:4096] + bytes(len(content) - 4096))
+    wait_until(lambda: run(retain=0.1) and not snapshot.exists(), "the snapshot is deleted")
+    assert has_every_revision(archive, run(retain=0.1)) and "is damaged" in caplog.text
+    assert not [*(tmp_path / "node").glob("uploading*")]
 
 
 @pytest.mark.slow

@@ -16,7 +16,6 @@ from __future__ import annotations
 import calendar
 import datetime as dt
 import re
-import struct
 import time
 import zlib
 from collections.abc import Callable, Iterable, Sequence
@@ -33,8 +32,6 @@ from replidict.storage.archive.stamps import stamp_of
 MAGIC = b"replidict log 1\n"
 _PLAIN = b"p"
 _COMPRESSED = b"z"
-
-_SQLITE_HEADER = struct.Struct(">16sH10xI")  # the magic string, the page size, and the number of pages
 
 _TIME = "%Y%m%dT%H%M%SZ"
 _NAME = re.compile(r"(?:.*/)?(\d{12,})-(\d{12,})-(\d{8}T\d{6}Z)(?:-\w+)?\.(log|db)")
@@ -154,13 +151,6 @@ def is_intact(content: bytes | memoryview) -> bool:
     """Whether these bytes are a segment with the right checksum."""
     rest = memoryview(content)[len(MAGIC) + 4 :]
     return bool(rest) and content[: len(MAGIC) + 4] == MAGIC + crc32(rest).to_bytes(4)
-
-
-def declared_size(place: ArchivePlace, file: SnapshotFile) -> int:
-    """Return the size that a snapshot has according to its header, or 0 if it has no header. Raises `OSError`."""
-    header = place.read(file.name, _SQLITE_HEADER.size).ljust(_SQLITE_HEADER.size)
-    magic, page_size, pages = _SQLITE_HEADER.unpack_from(header)
-    return pages * (65536 if page_size == 1 else page_size) if magic == b"SQLite format 3\0" else 0
 
 
 def read_segment(

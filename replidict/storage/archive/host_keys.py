@@ -8,6 +8,7 @@ Rules:
 2. A server is known if a line names it, even if that line's key is damaged or of another type. ssh would skip a damaged
    line, and would take a server for new that has no certificate from its `@cert-authority`.
 3. On another port than 22, a line without a port can vouch for a server or revoke its key, but doesn't make it known.
+4. A key that can't be saved would be trusted anew at each start, so nothing is uploaded to its server. It may be read.
 """
 
 from __future__ import annotations
@@ -110,8 +111,10 @@ def _name_of(host: str, port: int) -> str:
 class HostKeyCheck(paramiko.MissingHostKeyPolicy):  # type: ignore[misc]  # paramiko has no types
     """Decides whether to trust one server. Its client must have no host keys, so that paramiko always asks."""
 
-    def __init__(self, host: str, port: int, if_unknown: paramiko.MissingHostKeyPolicy | None) -> None:
-        """By default, an unknown server is trusted, and added to `~/.ssh/known_hosts`. Raises `OSError`."""
+    def __init__(self, host: str, port: int, if_unknown: paramiko.MissingHostKeyPolicy | None, must_save: bool) -> None:
+        """By default, an unknown server is trusted, and added to `~/.ssh/known_hosts`. With `must_save`, it is refused
+        if that fails. Raises `OSError`."""
+        self._must_save = must_save
         self._host = _normalized(host)
         self._name = _name_of(self._host, port)
         self._if_unknown = None if isinstance(if_unknown, paramiko.AutoAddPolicy) else if_unknown
@@ -150,10 +153,10 @@ class HostKeyCheck(paramiko.MissingHostKeyPolicy):  # type: ignore[misc]  # para
             raise self._mismatch(self._exact_lines[0])
         if self._if_unknown is not None:
             self._if_unknown.missing_host_key(client, self._name, key)
-        elif self._name not in _unsaved:
-            _remember(self._name, key)
-        elif _unsaved[self._name] != key:
+        elif _unsaved.get(self._name, key) != key:
             raise self._refusal("has changed", "If you have replaced the key yourself, restart this process")
+        elif self._must_save or self._name not in _unsaved:
+            _remember(self._name, key, self._must_save)
 
     def _mismatch(self, line: HostLine) -> OSError:
         where = f"line {line.number} of {line.file}"
@@ -199,18 +202,18 @@ def _is_valid_for(certificate: serialization.SSHCertificate, host: str) -> bool:
     )
 
 
-def _remember(name: str, key: paramiko.PKey) -> None:
-    """Add a new server's key to `known_hosts`, or keep it in memory if that fails. Logs a warning either way."""
+def _remember(name: str, key: paramiko.PKey, must_save: bool) -> None:
+    """Add a new server's key to `known_hosts`. If that fails, raise `OSError`, or else keep the key in memory."""
     line = f"{name} {key.get_name()} {key.get_base64()}"
     try:
         _add_to_known_hosts(line)
     except (OSError, RuntimeError) as error:  # the latter if the user has no home directory
+        problem = f"the key of the SFTP server {name} can't be saved ({error})"
+        remedy = f"Add this line to ~/.ssh/known_hosts or /etc/ssh/ssh_known_hosts: {line}"
+        if must_save:
+            raise OSError(f"{problem}, so nothing was sent to it. {remedy}") from error
         _unsaved[name] = key
-        logger.warning(
-            "the key of the SFTP server %s can't be saved (%s), so any key will be trusted after a restart. Add "
-            "this line to ~/.ssh/known_hosts: %s",
-            name, error, line,
-        )  # fmt: skip
+        logger.warning("%s, so it is trusted only for reading. %s", problem, remedy)
     else:
         logger.warning("the SFTP server %s was unknown, so its key was added to ~/.ssh/known_hosts", name)
 

@@ -2,8 +2,8 @@
 
 `snapshots/` has the automatic snapshots. `history/ID/` has the segments of the log, and the file `committed`. The
 newest entries are only in the node's Raft log. `ID` is the node's first id, so that the history of an earlier node in
-the same directory is never continued. The file `archive-location` says where the node uploads to, and
-`archive-links` where the symbolic links in that path lead.
+the same directory is never continued. The file `archive-location` says where the node uploads to,
+`archive-links` where the symbolic links in that path lead, and `archive-seen` in which folder the node has seen data.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ COMMITTED = "committed"
 
 LOCATION = "archive-location"
 ROUTES = "archive-links"
+SEEN = "archive-seen"
 
 EXTRA = "-extra"
 """Marks a snapshot that was taken only for the history, and that may be deleted when the disk gets full."""

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from math import inf
-from typing import Any, Literal, TypeVar
+from typing import Any, TypeVar
 
 import paramiko
 from fsspec.implementations.sftp import SFTPFileSystem
@@ -81,7 +81,8 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
     """Unlike its base class, this checks host keys and the server's answers, times out, closes its connection, and
     keeps folders private."""
 
-    def __init__(self, host: str | None, host_key_policy: object = None, **options: Any) -> None:
+    def __init__(self, host: str | None, must_save_key: bool, host_key_policy: object = None, **options: Any) -> None:
+        self._must_save_key = must_save_key
         self._if_unknown = _policy_for(host_key_policy)
         # The host key is checked only if fsspec calls our `_connect`, and that name is private to fsspec.
         if not hasattr(SFTPFileSystem, "_connect"):
@@ -102,7 +103,7 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
         self.close = weakref.finalize(self, self.client.close)
         self.close.atexit = False  # the last upload may come later
         try:
-            check = HostKeyCheck(*self._server, self._if_unknown)
+            check = HostKeyCheck(*self._server, self._if_unknown, self._must_save_key)
             self.client.set_missing_host_key_policy(check)
             self.client.connect(self.host, transport_factory=check.transport, **options)
             with suppress(OSError, AttributeError):  # the option `sock` may give something other than a TCP socket
@@ -162,12 +163,12 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
             for name, (size, is_folder) in found.items()
         ]
 
-    def cat_file(self, path: str, start: Literal[0] = 0, end: float = inf) -> bytes:
-        """Return the content of a file, or its first `end` bytes."""
+    def cat_file(self, path: str) -> bytes:
+        """Return the content of a file."""
 
         def download(pipeline: Pipeline) -> bytes:
             content = io.BytesIO()
-            pipeline.download(path, content, end)
+            pipeline.download(path, content)
             return content.getvalue()
 
         return self._fetch(download)

@@ -142,19 +142,19 @@ class Pipeline:
         last_write_offset = (size - 1) // CHUNK_BYTES * CHUNK_BYTES
         return last_write_offset < reported_size < size
 
-    def download(self, path: str, target: BinaryIO, limit: float = inf) -> None:
-        """Copy a file, or its first `limit` bytes, into the empty `target`."""
+    def download(self, path: str, target: BinaryIO) -> None:
+        """Copy a file into the empty `target`."""
         stat_answer, open_answer = self._ask_all([_request(sftp.CMD_STAT, path), _open(path, sftp.SFTP_FLAG_READ)])
         handle = _handle_in(open_answer)
         # The size may be outdated, so it only says how far to read ahead.
-        size = int(min(_size_in(stat_answer), limit))
+        size = _size_in(stat_answer)
         offsets = range(0, size, CHUNK_BYTES)
         answers = self._ask_all(_read(handle, offset, size) for offset in offsets)
         for offset, answer in zip(offsets, answers, strict=True):
             self._read_until(offset, handle, target)  # the last answer may have had fewer bytes than were asked for
             if target.tell() == offset:  # else the file has ended
                 target.write(answer.data())
-        self._read_until(limit, handle, target)
+        self._read_until(inf, handle, target)
         self._ask(_request(sftp.CMD_CLOSE, handle))
 
     def _read_until(self, end: float, handle: bytes, target: BinaryIO) -> None:

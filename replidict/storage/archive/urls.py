@@ -9,6 +9,8 @@ Rules:
 5. After an error, the driver is replaced. The new one connects again, and reads its credentials again. The driver
    of an object store reconnects by itself and takes over 10 MiB, so it is replaced only now and then, or once the
    credentials for S3 have changed.
+6. A URL is refused if releases before 2.0 have read it differently, because the archive would move. Some places are
+   refused only for uploads, so that what they already have can be read.
 """
 
 from __future__ import annotations
@@ -20,15 +22,11 @@ import secrets
 import shlex
 import tempfile
 import threading
-import warnings
-from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from difflib import get_close_matches
-from inspect import signature
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote, urlsplit
+from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from typing_extensions import override
 
@@ -67,14 +65,6 @@ _TEXT_OPTION = re.compile(r"key|secret|pass|token|credential|sig|user|name|acc(o
 _EXAMPLES = "'s3://bucket/dict' or 'sftp://user@host/dict'"
 
 _LIKE_URL = re.compile(r"[A-Za-z][\w+.-]+:/|.*://", re.DOTALL)
-# A password may contain any character, but an "@" in a path is not the end of one.
-_URL = re.compile(
-    r"(?P<protocol>[A-Za-z][\w+.-]+)://"
-    r"(?:(?P<credentials>(?=[^/?]*[:@]).*)@)?"
-    r"(?P<path>[^?]*)"  # with the host
-    r"(?:\?(?P<query>.*))?",
-    re.DOTALL,
-)
 
 
 def is_url(location: object) -> bool:
@@ -82,75 +72,86 @@ def is_url(location: object) -> bool:
     return isinstance(location, str | os.PathLike) and _LIKE_URL.match(os.fsdecode(location)) is not None
 
 
-def place_at(location: str | os.PathLike[str]) -> ArchivePlace:
+def place_at(location: str | os.PathLike[str], *, for_uploads: bool = False) -> ArchivePlace:
     """Return the place that a folder or URL stands for, without accessing it.
 
     Raises `ValueError` if `location` is invalid, or `StorageError` if a package is missing.
     """
     if not isinstance(location, str | os.PathLike) or not os.fspath(location):
         raise ValueError(f"an archive must be given as the path of a folder, or as a URL such as {_EXAMPLES}")
+    text = os.fsdecode(location)
+    if _is_remote(text):
+        return RemoteFolder(_FileSystem(text, for_uploads))
+    path = Path(path_in_url(text.removeprefix("file://"))) if is_url(text) else expand_home(location)
+    if for_uploads or not os.path.exists(path):
+        _refuse_misleading_folder(text)
+    return Folder(path.absolute())
+
+
+def _is_remote(location: str) -> bool:
+    return is_url(location) and not location.startswith("file://")
+
+
+def _refuse_misleading_folder(location: str) -> None:
+    """Raise `ValueError` for a local folder that seems to have a host or options. As in fsspec, all that follows
+    `file://` is the path."""
     if not is_url(location):
-        if not os.path.exists(location):  # what is already stored there can be read
-            _refuse_remote(location)
-        return Folder(expand_home(location).absolute())
-    url = os.fsdecode(location)
-    if url.startswith("file://"):
-        return _folder_in_url(url.removeprefix("file://"))
-    return RemoteFolder(_FileSystem(url))
+        refuse_remote(location, "the archive", f"give a URL such as {_EXAMPLES}. {MOVE_DATA}")
+    elif not re.match(r"file://([/\\]|\.\.?[/\\]|[A-Za-z]:)", location):
+        raise _mistake("file://NAME would be a folder in the working directory, not on a host: write file:///FOLDER")
+    elif re.search(r"\?\w+=", location):
+        raise _mistake("file:// takes no options, so what follows ? would be a part of the path: remove that")
 
 
-def _folder_in_url(quoted: str) -> Folder:
-    """Return the folder for what follows `file://`. As in fsspec, all of that is the path."""
-    if not re.match(r"[/\\]|\.\.?[/\\]|[A-Za-z]:", quoted):
-        _warn("the archive at file://NAME is a folder in the working directory, not on a host: write file:///FOLDER")
-    if re.search(r"\?\w+=", quoted):
-        _warn("an archive at file:// takes no options, so what follows ? is read as a part of its path: remove that")
-    return Folder(Path(path_in_url(quoted)).absolute())
-
-
-def _warn(text: str) -> None:
-    # Python prints the line that a warning points at, and the caller's line may have the credentials.
-    warnings.warn(f"{text}. {MOVE_DATA}", UserWarning, stacklevel=1)
-
-
-def _refuse_remote(location: object) -> None:
-    refuse_remote(location, "the archive", f"give a URL such as {_EXAMPLES}. {MOVE_DATA}")
+def _mistake(text: str) -> ValueError:
+    return ValueError(f"in the URL of the archive, {text}. {MOVE_DATA}")
 
 
 def upload_location(archive: str | os.PathLike[str], path: str | os.PathLike[str]) -> str:
     """Check `archive=` for the node in the directory `path`. Returns it in a form that any process can open. Raises the
     same errors as `place_at`."""
-    place = place_at(archive)
+    place = place_at(archive, for_uploads=True)
     if not isinstance(place, Folder):
         return os.fsdecode(archive)
-    if not is_url(archive):
-        _refuse_remote(archive)
     if Path(os.path.abspath(place.path)).is_relative_to(os.path.abspath(absolute(path))):
         raise ValueError(f"archive={str(place)!r} would be lost with the node's directory: give a folder elsewhere")
     return str(place)
 
 
+def _split(url: str) -> SplitResult:
+    """Split a URL. Raises `ValueError`, which shows no part of it."""
+    parts = None
+    with suppress(ValueError):  # its message may quote the password
+        parts = urlsplit(url, allow_fragments=False)
+    # `urlsplit` drops tabs and line breaks, and ends the credentials at the first /, ? or #.
+    is_cut_short = parts is not None and re.search("[:@]", parts.netloc) and "@" in parts.path + parts.query
+    if parts is None or is_cut_short or re.search(r"[\t\r\n]|^[^/]*//[^/?]*#", url):
+        raise ValueError(
+            "the URL of the archive is ambiguous. In its credentials and options, write %2F for /, %3F for ?, %23 for "
+            "#, %40 for @, %5B for [ and %5D for ], and remove any tab or line break"
+        )
+    return parts
+
+
 def shown(location: str) -> str:
     """Return a folder or a valid URL without its credentials."""
-    if (match := _URL.fullmatch(location)) is None:
-        return location
-    return f"{match['protocol']}://{_shown_path(match).rstrip('/')}"
+    return _address_of(_split(location)).rstrip("/") if _is_remote(location) else location
 
 
 def without_credentials(location: str) -> str:
     """Like `shown`, but keep what is needed to reach the archive and is not secret, such as `endpoint_url`."""
-    if (match := _URL.fullmatch(location)) is None:
+    if not _is_remote(location):
         return location
-    protocol = match["protocol"]
-    credentials = match["credentials"]
-    user = f"{credentials.partition(':')[0]}@" if credentials and protocol in SFTP else ""
-    query = "&".join(f"{name}={text}" for name, text in _query(match["query"]).items() if not _is_secret(name, text))
-    return f"{protocol}://{user}{_shown_path(match)}?{query}".removesuffix("?")
+    parts = _split(location)
+    user = f"{parts.username}@" if parts.username and parts.scheme in SFTP else ""
+    public = [pair for pair in parts.query.split("&") for name, text in parse_qsl(pair) if not _is_secret(name, text)]
+    return f"{_address_of(parts, user)}?{'&'.join(public)}".removesuffix("?")
 
 
-def _shown_path(match: re.Match[str]) -> str:
-    """Return the host and path of a URL up to any & or #, because misplaced options with credentials may follow."""
-    return re.split("[&#]", match["path"])[0]
+def _address_of(parts: SplitResult, user: str = "") -> str:
+    """Return a URL's protocol, host and path up to any & or #, because misplaced credentials may follow."""
+    host = parts.netloc.rpartition("@")[2]
+    return f"{parts.scheme}://{user}{re.split('[&#]', host + parts.path)[0]}"
 
 
 def for_shell(location: str) -> str:
@@ -160,8 +161,16 @@ def for_shell(location: str) -> str:
     return '"${REPLIDICT_ARCHIVE:?set it to the URL of the archive, with its credentials}"'
 
 
-def _query(text: str | None) -> dict[str, str]:
-    return dict(pair.partition("=")[::2] for pair in (text or "").split("&") if pair)
+def _options_in(query: str) -> dict[str, str]:
+    """Return the options in a URL's query. Raises `ValueError`."""
+    if "+" in query:
+        raise _mistake("a + in an option may stand for a space: write %2B for +, or %20 for a space")
+    options: dict[str, str] = {}
+    for name, text in parse_qsl(query, keep_blank_values=True):
+        if name in options:
+            raise _mistake(f"{name}= is repeated: keep only the last one")
+        options[name] = text
+    return options
 
 
 def _parse_option(name: str, text: str) -> str | float:
@@ -169,12 +178,24 @@ def _parse_option(name: str, text: str) -> str | float:
         return text.lower() == "true"
     if re.fullmatch(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?", text) and not _TEXT_OPTION.search(name.lower()):
         return float(text) if "." in text else int(text)
-    return unquote(text)
+    return text
 
 
 def _is_secret(name: str, text: str) -> bool:
     value = _parse_option(name, text)
     return isinstance(value, str) and (name not in _PUBLIC_OPTIONS or "@" in value)
+
+
+def _credentials_in(parts: SplitResult) -> dict[str, str]:
+    """Return the credentials before the host as options, if the driver needs them so. s3fs doesn't look for them, and
+    fsspec would not decode those for SFTP."""
+    user = unquote(parts.username or "")
+    password = unquote(parts.password or "")
+    if user and parts.scheme in S3:
+        return {"key": user, "secret": password}
+    if user and parts.scheme in SFTP:
+        return {"username": user, "password": password} if password else {"username": user}
+    return {}
 
 
 def _texts_to_mask(protocol: str, query: dict[str, str], user: str, password: str) -> list[str]:
@@ -191,61 +212,34 @@ def _texts_to_mask(protocol: str, query: dict[str, str], user: str, password: st
 class _FileSystem:
     """The file system of a URL. It connects when it is first used."""
 
-    def __init__(self, url: str) -> None:
-        """Parse an archive's URL, and warn of likely mistakes in it. Doesn't connect yet. Raises `ValueError` if the
-        URL is invalid."""
-        match = _URL.fullmatch(url)
-        if match is None or not match["path"].strip("/"):
+    def __init__(self, url: str, for_uploads: bool) -> None:
+        """Parse an archive's URL. Doesn't connect yet. Raises `ValueError` if the URL is invalid."""
+        parts = _split(url)
+        path = parts.netloc.rpartition("@")[2] + parts.path  # with the host
+        if not url.startswith(f"{parts.scheme}://") or not path.strip("/"):
             raise ValueError(f"the URL of an archive must be a str like {_EXAMPLES}, with one protocol and a path")
-        self.protocol = match["protocol"]
+        self.protocol = parts.scheme
         self.shown = shown(url)
+        self._is_for_uploads = for_uploads
+        if for_uploads and self.protocol == "ftp":
+            raise ValueError(f"{self.shown}: the driver for FTP hides errors, so uploads could be lost: use sftp://")
+        if for_uploads and re.search(r"&\w+=", path):
+            raise _mistake("what follows & would be a part of the path: put ? before the first option")
         _import_driver(self.protocol, self.shown)
-        query = _query(match["query"])
-        self._options = {name: _parse_option(name, text) for name, text in query.items()}
-        user, _, password = (match["credentials"] or "").partition(":")
-        self._secret_texts = _texts_to_mask(self.protocol, query, user, password)
+        query = _options_in(parts.query)
+        self._secret_texts = _texts_to_mask(self.protocol, query, parts.username or "", parts.password or "")
 
         # The driver gets the URL without its query. For S3 and SFTP, the credentials become options instead.
-        self._url = url[: match.end("path")]
-        if user and self.protocol in S3:  # unlike other drivers, s3fs doesn't look for them
-            self._url = self.shown
-            self._options |= {"key": unquote(user), "secret": unquote(password)}
-        elif user and self.protocol in SFTP:  # fsspec would not decode them
-            self._url = self.shown
-            self._options["username"] = unquote(user)
-            if password:
-                self._options["password"] = unquote(password)
-        for text in self._mistakes(match):
-            _warn(f"{self.shown}: {text}")
+        credentials = _credentials_in(parts)
+        self._url = self.shown if credentials else url.partition("?")[0]
+        if (credentials and "&" in path) or ((credentials or self.protocol in SFTP) and "#" in path):
+            raise _mistake("the path would be cut off at # or &: end it there, and put ? before the first option")
+        if repeated := sorted(credentials.keys() & query.keys()):
+            raise _mistake(f"{repeated[0]}= is also given before the host: remove the option")
+        self._options = {name: _parse_option(name, text) for name, text in query.items()} | credentials
         self._opened: tuple[Any, str] | None = None
         self._connected_at: float | None = None
         self._credentials: object = None  # `_aws_settings` at that time
-
-    def _mistakes(self, match: re.Match[str]) -> Iterator[str]:
-        """Describe likely mistakes in the URL. They are not corrected, because an existing program would then lose
-        its archive."""
-        path = match["path"]
-        if re.search("[&#]", path):
-            is_cut_off = self._url == self.shown or (self.protocol in SFTP and "#" in path)
-            if is_cut_off:
-                yield "the path is cut off at # or &: choose one without them, and put ? before the first option"
-            elif re.search(r"&\w+=", path):
-                yield "what follows & is read as a part of the path: put ? before the first option"
-        yield from self._mistakes_in_options(match["query"] or "")
-
-    def _mistakes_in_options(self, query: str) -> Iterator[str]:
-        names = [pair.partition("=")[0] for pair in query.split("&") if pair]
-        texts = _query(query)
-        known_names = _options_of(self.protocol)
-        for name, count in Counter(names).items():
-            if count > 1:
-                yield f"{name}= is repeated, and only the last one counts: remove the others"
-            elif self._options[name] != _parse_option(name, texts[name]):
-                yield f"{name}= is ignored, because the URL has credentials before its host: remove one of them"
-            elif name not in known_names:
-                similar = get_close_matches(name.lower(), known_names, 1, cutoff=0.8)
-                if similar:
-                    yield f"the driver may ignore {name}=. Did you mean {similar[0]}=?"
 
     def _connect(self) -> tuple[Any, str]:
         """Create a driver. Returns fsspec's file system, and the archive's path in it."""
@@ -257,10 +251,9 @@ class _FileSystem:
         if self.protocol in SFTP:
             from replidict.storage.archive.sftp import SftpDriver
 
-            server = fsspec.utils.infer_storage_options(self._url)
-            is_ipv6 = server["host"].startswith("[")  # fsspec keeps the bracket, and may take a part for the port
-            host = urlsplit(self._url).hostname if is_ipv6 else server["host"]
-            return SftpDriver(host, **{"port": server.get("port", 22)} | options), server["path"]
+            server = _split(self._url)
+            options.setdefault("port", server.port or 22)
+            return SftpDriver(server.hostname, must_save_key=self._is_for_uploads, **options), server.path
         if fsspec.get_filesystem_class(self.protocol).async_impl:
             options["loop"] = driver_loop()
         if OBJECT_STORES.get(self.protocol) in ("s3fs", "adlfs"):
@@ -327,14 +320,6 @@ def _aws_settings() -> object:
     return found
 
 
-def _options_of(protocol: str) -> set[str]:
-    """Return the options that a driver is known to take. It may pass others on to the library that it uses."""
-    import fsspec
-
-    drivers = fsspec.get_filesystem_class(protocol).__mro__
-    return {name for driver in drivers for name in signature(driver.__init__).parameters} | {*_PUBLIC_OPTIONS}
-
-
 def _import_driver(protocol: str, name: str) -> None:
     packages = " ".join(["fsspec", *([_PACKAGES[protocol]] if protocol in _PACKAGES else [])])
     try:
@@ -345,6 +330,12 @@ def _import_driver(protocol: str, name: str) -> None:
         raise StorageError(f"{name} needs fsspec and its driver ({error}): pip install {packages}") from None
     except ValueError:
         raise ValueError(f"{name}: fsspec doesn't know the protocol {protocol!r}") from None
+
+
+@contextmanager
+def _temporary_file() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="replidict-") as folder:
+        yield Path(folder, "download")
 
 
 class RemoteFolder(ArchivePlace):
@@ -358,6 +349,10 @@ class RemoteFolder(ArchivePlace):
     @override
     def __str__(self) -> str:
         return self._system.shown + self._folder
+
+    @override
+    def real_folder(self) -> str | None:
+        return None if self._system.protocol in OBJECT_STORES else str(self)
 
     def _list(self) -> list[tuple[str, int | None]]:
         """Return the names in this folder, with sizes, or None for folders. fsspec's `find` would ignore errors."""
@@ -388,16 +383,14 @@ class RemoteFolder(ArchivePlace):
         return sizes
 
     @override
-    def read(self, name: str, limit: int | None = None) -> bytes:
-        span = {} if limit is None else {"start": 0, "end": limit}
+    def read(self, name: str) -> bytes:
         with self._system.opened() as (files, root):
-            return bytes(files.cat_file(f"{root}{self._folder}/{name}", **span))
+            return bytes(files.cat_file(f"{root}{self._folder}/{name}"))
 
     @override
     @contextmanager
-    def local(self, name: str) -> Iterator[Path]:
-        with tempfile.TemporaryDirectory(prefix="replidict-") as folder:
-            copy = Path(folder, name.rpartition("/")[2])
+    def local(self, name: str, temporary: AbstractContextManager[Path] | None = None) -> Iterator[Path]:
+        with temporary or _temporary_file() as copy:
             with self._system.opened() as (files, root):
                 files.get_file(f"{root}{self._folder}/{name}", str(copy))
             yield copy
@@ -415,7 +408,8 @@ class RemoteFolder(ArchivePlace):
             with self._system.opened() as (files, root):
                 target = f"{root}{self._folder}/{name}"
                 if self._system.protocol not in OBJECT_STORES:  # readers must not see an incomplete file
-                    files.makedirs(target.rpartition("/")[0], exist_ok=True)
+                    if self.may_create:
+                        files.makedirs(target.rpartition("/")[0], exist_ok=True)
                     upload_name = f"{name}.{secrets.token_hex(4)}{UNFINISHED}"
                 upload_path = f"{root}{self._folder}/{upload_name}"
                 if isinstance(content, bytes):

@@ -116,7 +116,7 @@ def test_any_request_of_a_download_may_be_refused(tmp_path, stored, kind):
 
 
 def test_a_lost_connection_is_not_the_end_of_the_file(tmp_path, stored, monkeypatch):
-    """A snapshot whose header came back empty would count as damaged, and be deleted."""
+    """A file that came back empty would count as damaged, and be deleted."""
     send = paramiko.Channel.send
 
     def send_unless_read(channel, data):
@@ -126,7 +126,7 @@ def test_a_lost_connection_is_not_the_end_of_the_file(tmp_path, stored, monkeypa
 
     monkeypatch.setattr(paramiko.Channel, "send", send_unless_read)
     with sftp_server(tmp_path) as (url, _), pytest.raises(OSError, match=r"connection .* was lost"):
-        place_at(url).read("a", 32)
+        place_at(url).read("a")
 
 
 def test_answers_may_come_in_any_order(tmp_path, stored):

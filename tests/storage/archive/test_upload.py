@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
+import io
 import random
-import struct
 from collections import Counter
 from contextlib import contextmanager, nullcontext, suppress
 from itertools import count, product
@@ -19,16 +20,29 @@ from replidict.storage.archive.files import read_segment
 from replidict.storage.archive.parts import parts_of
 from replidict.storage.archive.stamps import Stamp, stamped
 from replidict.storage.archive.upload import NodeFacts, Uploader
+from replidict.storage.archive.urls import place_at
 
 HOUR = 3600
-SNAPSHOT = struct.pack(">16sH10xI", b"SQLite format 3", 4096, 2).ljust(8192)  # two pages
+SNAPSHOT = b"a snapshot".ljust(8192)
+
+
+class File(bytes):
+    """Stands for the path of a file with this content."""
+
+    def open(self, mode):
+        return io.BytesIO(self)
+
+    def unlink(self):
+        pass
 
 
 class Memory:
     """An archive that counts its requests, and can fail the one with a given number. It has no clock by default."""
 
     def __init__(self, shared=None, prefix=""):
-        self.shared = shared or SimpleNamespace(files={}, requests=Counter(), fails_at=None, times={}, now=None)
+        self.shared = shared or SimpleNamespace(
+            files={}, requests=Counter(), downloads=[], fails_at=None, times={}, now=None
+        )
         self.files = self.shared.files
         self.requests = self.shared.requests
         self._prefix = prefix
@@ -52,11 +66,15 @@ class Memory:
     def folders(self):
         return list({name.partition("/")[0] for name in self.sizes()})
 
-    def read(self, name, limit=None):
-        return self.files[self._prefix + name][:limit]
+    def read(self, name):
+        return self.files[self._prefix + name]
 
-    def local(self, name):
-        return nullcontext(SimpleNamespace(stat=lambda: SimpleNamespace(st_size=len(self.read(name)))))
+    def local(self, name, temporary):
+        self.shared.downloads.append(name)
+        return nullcontext(File(self.read(name)))
+
+    def real_folder(self):
+        return None
 
     def written_at(self, name):
         return self.shared.times[self._prefix + name]
@@ -79,6 +97,7 @@ class Node:
     """A node that has the entries after `oldest`, and has applied all but the last `behind`."""
 
     restore_advice = "replidict restore memory"
+    seen_folder = None
 
     def __init__(self, identity="a" * 32, cluster_id="1" * 32, log=(), revision=0):
         self.identity = identity
@@ -94,6 +113,12 @@ class Node:
 
     def note_attempt(self, index):
         self.stalled_at = index
+
+    def note_seen(self, folder):
+        self.seen_folder = folder
+
+    def temporary_file(self, size):
+        return None
 
     def write(self, count=1, seconds=10):
         for _ in range(count):
@@ -130,7 +155,8 @@ class Node:
     def snapshot(self):
         if not self.has_room:
             raise ReplidictError("the disk is full")
-        yield SimpleNamespace(index=len(self.log), revision=self.revision, path=SNAPSHOT, size=len(SNAPSHOT))
+        file = {"path": File(SNAPSHOT), "size": len(SNAPSHOT), "sha256": hashlib.sha256(SNAPSHOT).digest()}
+        yield SimpleNamespace(index=len(self.log), revision=self.revision, **file)
 
 
 def restorable(archive, node):
@@ -153,6 +179,15 @@ def between(first, last):
 @pytest.fixture(autouse=True)
 def no_time_passes(monkeypatch):
     monkeypatch.setattr(upload, "clock", lambda: 0.0)
+
+
+@pytest.fixture(autouse=True)
+def snapshots_are_compared(monkeypatch):
+    def check(file, check_abort):
+        if file != SNAPSHOT:
+            raise StorageError("damaged")
+
+    monkeypatch.setattr(upload, "check", check)
 
 
 @pytest.fixture
@@ -448,7 +483,9 @@ def test_a_cluster_uploads_only_to_its_own_archive_or_that_of_its_ancestor(archi
 def read_part(archive, monkeypatch):
     """Return the number of the part that readers get."""
     monkeypatch.setattr(sources, "place_at", lambda location: archive)
-    return int(sources.open_source("memory").name.removeprefix("memory/")[:4])
+    source = sources.open_source("memory")
+    source.warn_of_overlap()
+    return int(source.name.removeprefix("memory/")[:4])
 
 
 @pytest.mark.parametrize("old_cluster", ["writes", "is idle"])
@@ -469,7 +506,7 @@ def test_readers_get_the_latest_part_while_the_old_cluster_runs(archive, node, m
     assert archive.files == before and caplog.text.count("and not this cluster's in 0001-") == 1
     assert read_part(archive, monkeypatch) == 2  # the number of the folder that readers get
     assert ("had started: memory/0001-" in caplog.text) == (old_cluster == "writes")
-    assert ("move its folder out of the archive" in caplog.text) == (old_cluster == "writes")
+    assert ("folder out of the archive" in caplog.text) == (old_cluster == "writes")
     assert "stop it and move its folder away" in caplog.text  # deleting it could lose writes
 
 
@@ -519,11 +556,13 @@ def test_a_cluster_that_was_put_back_begins_a_new_part(archive, node, written_si
     assert len(archive.folders()) == 2 and restorable(archive, node) == between(3 + written_since, len(node.log))
 
 
-@pytest.mark.parametrize("is_restarted", [False, True])
-@pytest.mark.parametrize(("damaged", "length"), [*product(range(3), [0, 30]), (0, 4096)])
+@pytest.mark.parametrize(
+    ("damaged", "length", "is_restarted"),
+    [*product([1, 2], [0, 30], [False, True]), (0, 0, True), *product([0], [0, 30, 4096], [False])],
+)
 def test_a_file_that_was_cut_short_is_replaced(archive, node, damaged, length, is_restarted):
     """If the snapshot or a segment in the archive is truncated, `tidy` replaces it. Until that succeeds, the uploader
-    doesn't count the archive as restorable."""
+    doesn't count the archive as restorable. An earlier run's snapshot is read only if it is empty, or for pruning."""
     node.revision = 10**15  # as after a restore, so the archive begins with a snapshot
     uploader = node.uploader(archive)
     for _ in range(3):
@@ -557,17 +596,53 @@ def test_the_segments_of_short_runs_are_merged(archive, node, has_history):
     assert restorable(archive, node) == between(1, 200) and len(archive.files) < upload.MERGE_AFTER + 5
 
 
-def test_short_runs_also_check_the_older_segments(archive, node):
-    """A truncated old segment is found and replaced even if the program only runs briefly. Each run checks only
-    `CHECK_AT_ONCE` segments, and doesn't know which ones earlier runs have checked."""
-    for _ in range(upload.CHECK_AT_ONCE + 1):
-        node.uploader(archive).upload(node.write())
-    name = min(archive.files)
-    cut = archive.files[name][:30]
-    archive.files[name] = cut
-    for _ in range(20):
-        node.uploader(archive).tidy()
-    assert cut not in archive.files.values() and restorable(archive, node)[-1] == len(node.log)
+@pytest.mark.parametrize("has_room", [True, False], ids=["room", "no room for a new snapshot"])
+def test_pruning_keeps_what_a_damaged_snapshot_would_replace(archive, node, has_room):
+    """The snapshot has its full size. It is deleted instead of the files before it, and the uploads go on."""
+    uploader = node.uploader(archive, archive_retain=4 * HOUR)
+    for _ in range(2):
+        uploader.upload(node.write(seconds=2 * HOUR))
+    damaged = max(name for name in archive.files if name.endswith(".db"))
+    archive.files[damaged] = SNAPSHOT[::-1]
+    node.has_room = has_room
+    while damaged in archive.files:
+        assert restorable(archive, node)[0] == 1
+        uploader.upload(node.write(seconds=HOUR / 2))
+        uploader.tidy()
+    uploader.upload(node.write())
+    assert restorable(archive, node) == between(1, len(node.log)) and uploader.reached == len(node.log)
+
+
+def test_pruning_reads_the_kept_snapshot_once(archive, node, monkeypatch):
+    """It is not downloaded again while the deletions fail, or when nothing is left to delete."""
+    for _ in range(2):
+        node.uploader(archive, archive_retain=HOUR).upload(node.write(seconds=HOUR))
+    archive.shared.downloads.clear()
+    node.time += 10 * HOUR
+    uploader = node.uploader(archive, archive_retain=HOUR)
+    with monkeypatch.context() as patch:
+        patch.setattr(Memory, "remove", deny)
+        with pytest.raises(PermissionError):
+            uploader.tidy()
+    uploader.tidy()
+    node.uploader(archive, archive_retain=HOUR).tidy()
+    assert restorable(archive, node) == [2] and len(archive.shared.downloads) == 1
+
+
+def test_a_snapshot_that_cannot_be_checked_is_not_deleted(archive, node, monkeypatch):
+    """Nor is anything before it. The fault may be this machine's."""
+
+    def fail(*arguments):
+        raise StorageError("not a usable snapshot") from OSError("Too many open files")
+
+    uploader = node.uploader(archive, archive_retain=HOUR)
+    uploader.upload(node.write(seconds=HOUR))
+    before = dict(archive.files)
+    node.time += 10 * HOUR
+    monkeypatch.setattr(upload, "check", fail)
+    with pytest.raises(StorageError, match="not a usable snapshot"):
+        uploader.tidy()
+    assert archive.files == before
 
 
 def garble_uploads(patch, garble):
@@ -595,30 +670,87 @@ def test_an_upload_that_comes_back_damaged_has_failed(monkeypatch, revision, gar
     assert (uploader.reached, archive.files) == (0, {})
 
 
-def test_a_storage_that_begins_to_damage_uploads(monkeypatch):
-    """Once a listing has shown the damage, the archive stays behind until the storage works again."""
-    archive = Memory()
-    node = Node()
+def with_a_hole(data):
+    return data[:20] + b"hole" + data[24:]
+
+
+@pytest.mark.parametrize("kind", ["segment", "snapshot"])
+@pytest.mark.parametrize("garble", [with_a_hole, lambda data: data[:-1]], ids=["hole", "cut short"])
+def test_a_storage_that_begins_to_damage_uploads(archive, node, monkeypatch, kind, garble):
+    """No damaged upload counts, so the archive stays behind until the storage works again."""
     uploader = node.uploader(archive)
     uploader.upload(node.write())
+    node.write()
+    node.oldest = 2 if kind == "snapshot" else 0
     with monkeypatch.context() as patch:
-        garble_uploads(patch, lambda data: data[:-1])
-        uploader.upload(node.write())
+        garble_uploads(patch, garble)
         for _ in range(3):
             with pytest.raises(OSError, match="came back damaged"):
-                uploader.tidy()
-            assert uploader.reached == 0
-    uploader.tidy()
+                uploader.upload(2)
+            assert uploader.reached == 1
+    uploader.upload(2)
     assert restorable(archive, node) == [1, 2]
 
 
-def test_an_archive_that_may_not_be_read_gets_its_uploads(monkeypatch):
-    """Reading an upload back is only a check, so it needs no permission."""
-    monkeypatch.setattr(Memory, "read", deny)
-    node = Node()
-    uploader = node.uploader(Memory())
+@pytest.mark.parametrize("revision", [0, 5], ids=["segment", "snapshot"])
+@pytest.mark.parametrize("garble", [bytes, with_a_hole], ids=["intact", "damaged"])
+def test_an_upload_counts_only_once_it_has_been_read_back(archive, monkeypatch, revision, garble):
+    """While reading fails, the listing shows the file, but that is not enough. No further files pile up meanwhile."""
+    node = Node(revision=revision)
+    uploader = node.uploader(archive)
+    node.write()
+    with monkeypatch.context() as patch:
+        garble_uploads(patch, garble)
+        patch.setattr(Memory, "read", deny)
+        for _ in range(3):
+            with pytest.raises(PermissionError):
+                uploader.upload(1)
+            node.time += 10
+    assert (uploader.reached, len(archive.files)) == (0, 1)
+    uploader.upload(1)
+    uploader.tidy()
+    assert restorable(archive, node) == [1] and uploader.reached == 1
+    assert all(data == SNAPSHOT for name, data in archive.files.items() if name.endswith(".db"))
+
+
+@pytest.mark.parametrize("form", ["{}", "local://{}"], ids=["folder", "url"])
+@pytest.mark.parametrize("is_mount_point", [False, True])
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_nothing_is_uploaded_below_a_bare_mount_point(tmp_path, node, form, is_mount_point, is_restarted):
+    """The archive is the share, or a folder on it. Uploads go on once it is back. A rename stands in for unmounting."""
+    mount = tmp_path / "mnt"
+    place = place_at(form.format((mount if is_mount_point else mount / "orders").as_posix()))
+    uploader = node.uploader(place)
     uploader.upload(node.write())
-    assert uploader.reached == 1
+    mount.rename(tmp_path / "share")
+    mount.mkdir()
+    node.write()
+    if is_restarted:
+        uploader = node.uploader(place)
+    else:
+        with pytest.raises(FileNotFoundError):
+            uploader.upload(2)
+    with pytest.raises(StorageError, match="Mount its share"):
+        uploader.upload(2)
+    assert uploader.reached == 0 and not [*mount.iterdir()]
+
+    mount.rmdir()
+    (tmp_path / "share").rename(mount)
+    uploader.upload(2)
+    [(_, files)] = parts_of(place).values()
+    assert files.end == uploader.reached == 2
+
+
+def test_a_member_that_has_only_looked_at_the_archive_remembers_it(tmp_path, node):
+    """It may become the leader after the share is gone."""
+    node.uploader(place_at(tmp_path / "share")).upload(node.write())
+    follower = Node(log=node.log)
+    follower.uploader(place_at(tmp_path / "share")).check_folder()
+    (tmp_path / "share").rename(tmp_path / "gone")
+    with pytest.raises(StorageError, match="Mount its share"):
+        follower.uploader(place_at(tmp_path / "share")).upload(1)
+    follower.uploader(place_at(tmp_path / "another archive")).upload(1)
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["another archive", "gone"]
 
 
 def test_the_pause_after_a_refused_snapshot_gives_the_reason(monkeypatch):

@@ -13,7 +13,7 @@ import paramiko
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
-from replidict import Archive, StorageError
+from replidict import Archive, ReplicatedDict, StorageError
 from replidict.storage.archive.files import listing
 from replidict.storage.archive.urls import place_at, shown, upload_location, without_credentials
 from tests.support.archives import sftp_server
@@ -67,7 +67,6 @@ def test_every_kind_of_place_keeps_files(tmp_path, sftp, form):
     assert (reader.sizes(), reader.folders()) == ({"part/a": 7, "part/b": 6}, ["part"])
     with reader.sub("part").local("b") as path:
         assert (reader.read("part/a"), path.read_bytes()) == (b"written", b"copied")
-    assert (reader.read("part/a", 4), reader.read("part/a", 100)) == (b"writ", b"written")
     assert reader.written_at("part/a") <= reader.written_at("part/b")
     for _ in range(2):
         writer.remove("part/a")
@@ -103,8 +102,8 @@ def test_half_a_file_is_not_taken_for_a_segment(monkeypatch):
 @pytest.mark.parametrize(
     ("url", "expected"),
     [
-        ("s3://key:se/cr+et@bucket/dict/", "s3://bucket/dict"),
-        ("sftp://me:p@ss?w#rd@host:22/dict", "sftp://host:22/dict"),
+        ("s3://key:se%2Fcr+et@bucket/dict/", "s3://bucket/dict"),
+        ("sftp://me:p@ss%3Fw%23rd@host:22/dict", "sftp://host:22/dict"),
         ("https://token@host/dict", "https://host/dict"),
         ("az://container/dict?sas_token=secret&anon=false", "az://container/dict"),
         ("s3://bucket/me@work", "s3://bucket/me@work"),
@@ -177,19 +176,55 @@ def test_a_wrong_location_is_refused(tmp_path, monkeypatch, archive):
     ("url", "why"),
     [
         ("sftp://me@127.0.0.1/dict#2", "cut off at # or &"),
-        ("memory://dict&anon=true", "put . before the first option"),
+        ("sftp://me@127.0.0.1/dict&password=sesame", "put . before the first option"),
         ("memory://dict?token=sesame&token=b", "token= is repeated"),
-        ("sftp://me:a@127.0.0.1/dict?password=sesame", "password= is ignored"),
-        ("memory://dict?endpointurl=sesame", "Did you mean endpoint_url="),
+        ("memory://dict?token=sesame+b", "write %2B"),
+        ("sftp://me:a@127.0.0.1/dict?password=sesame", "password= is also given"),
         ("file://vault/dict", "not on a host"),
         ("file:///dict?token=sesame", "takes no options"),
+        *((f"sftp://me:sesame{each}b@127.0.0.1/dict", "ambiguous") for each in ["/", "?", "#", "[", "[a]", "\t"]),
+        ("sftp://me@127.0.0.1/dict?password=sesame@b", "ambiguous"),
+        ("memory://dict\n", "ambiguous"),
     ],
 )
-def test_a_mistake_in_a_url_is_warned_of(url, why):
-    """The warning shows no credentials."""
-    with pytest.warns(UserWarning, match=why) as caught:
-        place_at(url)
-    assert "sesame" not in str(caught[0].message)
+def test_a_mistake_in_a_url_is_refused(url, why):
+    """So is a URL that `urlsplit` reads differently than earlier releases did. The error shows no credentials."""
+    for call in (lambda: place_at(url), lambda: upload_location(url, "node")):
+        with pytest.raises(ValueError, match=why) as caught:
+            call()
+        assert "sesame" not in "".join(traceback.format_exception(caught.value))
+
+
+@pytest.mark.parametrize(
+    ("url", "why"),
+    [
+        ("ftp://me:sesame@127.0.0.1/dict", "FTP hides errors"),
+        ("memory://dict&anon=true", "put . before the first option"),
+        ("file://vault/dict", "not on a host"),
+    ],
+)
+def test_some_places_can_only_be_read(tmp_path, monkeypatch, url, why):
+    """An earlier release may have uploaded there."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "vault" / "dict").mkdir(parents=True)
+    with pytest.raises(ValueError, match=why) as caught:
+        ReplicatedDict("node", archive=url)
+    assert "sesame" not in str(caught.value) and not (tmp_path / "node").exists()
+    assert str(place_at(url)).endswith("dict")
+
+
+def test_nothing_is_uploaded_to_a_server_whose_key_cannot_be_saved(sftp, tmp_path, monkeypatch):
+    """Any key would be trusted after a restart. What the server already has can be read."""
+    url, sessions = sftp
+    with ReplicatedDict(tmp_path / "old", archive=url) as d:
+        d["k"] = 1
+    monkeypatch.setenv("HOME", str(tmp_path / "missing"))
+    monkeypatch.setattr("replidict.storage.archive.host_keys._unsaved", {})
+    assert Archive(url).at() == {"k": 1}
+    earlier = len(sessions)
+    with pytest.raises(StorageError, match=r"can't be saved.*Add this line"):
+        ReplicatedDict(tmp_path / "new", archive=url)
+    assert not any(each.auth_handler and each.auth_handler.auth_username for each in sessions[earlier:])
 
 
 def test_numbers_in_a_url_are_numbers_unless_they_are_credentials():
