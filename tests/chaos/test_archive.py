@@ -40,7 +40,7 @@ def test_all_machines_are_lost(tmp_path, kind, machines):
         archive = str(tmp_path / "archive")
         settings = {}
         if kind == "s3":
-            archive = "s3://dummy:dum/my-secret@bucket/dict"
+            archive = "s3://dummy:dum%2Fmy-secret@bucket/dict"
             settings = ends.enter_context(s3_server())
             settings["PYTHONWARNINGS"] = "default"
         addresses = free_addresses(6)

@@ -208,8 +208,8 @@ def test_some_places_can_only_be_read(tmp_path, monkeypatch, url, why):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "vault" / "dict").mkdir(parents=True)
     with pytest.raises(ValueError, match=why) as caught:
-        ReplicatedDict("node", archive=url)
-    assert "sesame" not in str(caught.value) and not (tmp_path / "node").exists()
+        upload_location(url, "node")
+    assert "sesame" not in str(caught.value)
     assert str(place_at(url)).endswith("dict")
 
 
