@@ -76,8 +76,6 @@ def test_a_retention_of_6m_is_ambiguous(serve, flag):
 @pytest.mark.parametrize(
     ("flags", "read", "advice"),
     [
-        (["--archive-retain=7"], {"archive_retain": 7.0}, "history is deleted: write 7d or 7s"),
-        (["--option=archive_retain=365"], {"archive_retain": 365.0}, "365d"),
         (["--forget-after=24"], {"forget_after": 24}, "24h"),
         (["--election-timeout=1000"], {"election_timeout": 1000}, "1000ms"),
         (["--heartbeat=100", "--election-timeout=300s"], {"heartbeat": 100, "election_timeout": 300}, "100ms"),
@@ -93,12 +91,18 @@ def test_a_number_that_seems_to_lack_its_unit_is_warned_of(serve, monkeypatch, f
     assert len(warned) == 1 and advice in warned[0]
 
 
-def test_a_program_is_warned_of_a_retention_that_seems_to_be_in_days():
-    """`Options(archive_retain=7)` warns that this means 7 seconds. The warning doesn't point at the program's line,
-    which Python would print along with any `secret=` in it."""
-    with pytest.warns(UserWarning, match=r"7 seconds.*give timedelta\(days=7\)") as warned:
-        assert Options(archive_retain=7) == Options(archive_retain=timedelta(seconds=7))
-    assert len(warned) == 1 and warned[0].filename != __file__
+@pytest.mark.parametrize("flag", ["--archive-retain", "--option=archive_retain"])
+@pytest.mark.parametrize("number", [7, 365, 730])
+def test_a_retention_that_seems_to_be_in_days_is_refused(serve, flag, number):
+    """The error says how to write days, and how to write seconds."""
+    assert f"history would be deleted: write {number}d or {number}s" in serve(f"{flag}={number}")
+
+
+def test_a_program_must_say_whether_a_short_retention_is_in_days():
+    """`Options(archive_retain=7)` would mean 7 seconds. A `timedelta` says that this is meant."""
+    with pytest.raises(ValueError, match=r"7 seconds.*give timedelta\(days=7\)"):
+        Options(archive_retain=7)
+    assert Options(archive_retain=timedelta(seconds=7)).archive_retain == 7
 
 
 @pytest.mark.parametrize(

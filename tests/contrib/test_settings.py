@@ -232,7 +232,7 @@ def test_adapters_with_one_file_share_a_dict_and_keep_their_timeouts(tmp_path):
         close_all()
 
 
-@pytest.mark.parametrize("setting", ["archive_retain=7", "timeout=5000", "max_bytes=512", "history_bytes=64"])
+@pytest.mark.parametrize("setting", ["timeout=5000", "max_bytes=512", "history_bytes=64"])
 def test_a_number_that_seems_to_lack_its_unit_is_warned_of(setting):
     """In a URL, a number without a unit that is implausible as seconds or bytes causes a warning."""
     with pytest.warns(UserWarning, match=f"{setting} is read as"):
