@@ -5,11 +5,7 @@ The files may also contain unrelated or replaced certificates, so this module fo
 
 from __future__ import annotations
 
-import base64
-import codecs
 import os
-import re
-import ssl
 import time
 import warnings
 from typing import NamedTuple
@@ -24,6 +20,8 @@ class Expiry(NamedTuple):
     ends: float
     file: str | os.PathLike[str]
     description: str = "the certificate of this node"
+    covers_signers: bool = True
+    """False if the authority's file can't be parsed, so that only the node's own certificate counts."""
 
 
 def first_expiry(cert: str | os.PathLike[str], ca: str | os.PathLike[str]) -> Expiry | None:
@@ -31,11 +29,13 @@ def first_expiry(cert: str | os.PathLike[str], ca: str | os.PathLike[str]) -> Ex
     unknown. Raises `OSError`."""
     # `cryptography` warns of flaws that OpenSSL accepts, as in a system's bundle. `catch_warnings` isn't thread-safe.
     warnings.filterwarnings("ignore", module=__name__)
-    own, *others = _certificates_in(cert) or [None]
-    if own is None:
-        return _expiry_by_openssl(cert)
-    trusted = list(filter(None, _certificates_in(ca)))
-    sent = list(filter(None, others))
+    certificates = _certificates_in(cert)
+    if not certificates:
+        return None
+    own, *sent = certificates
+    trusted = _certificates_in(ca)
+    if not trusted:  # it is unknown which of the other certificates are needed
+        return Expiry(_end_of(own), cert, covers_signers=False)
     chain = [own]
     while chain[-1] not in trusted and (signer := _signer_of(chain[-1], sent, trusted)):
         chain.append(signer)
@@ -72,31 +72,10 @@ def _end_of(certificate: x509.Certificate) -> float:
     return certificate.not_valid_after_utc.timestamp()
 
 
-def _certificates_in(file: str | os.PathLike[str]) -> list[x509.Certificate | None]:
-    """Return the certificates in a PEM file, with None for each one that `cryptography` can't parse."""
+def _certificates_in(file: str | os.PathLike[str]) -> list[x509.Certificate]:
+    """Return the certificates in a PEM file, or none if `cryptography` can't parse it. OpenSSL is more lenient."""
     with open(file, "rb") as pem:
-        content = pem.read().replace(codecs.BOM_UTF8, b"")
-    blocks = re.findall(b"^-----BEGIN [A-Z0-9 ]*CERTIFICATE-----(.+?)-----END", content, re.DOTALL | re.MULTILINE)
-    return [_parse(block) for block in blocks]
-
-
-def _parse(block: bytes) -> x509.Certificate | None:
-    try:
-        der = base64.b64decode(block)
-        # In a `TRUSTED CERTIFICATE`, trust settings follow the certificate, so cut at the length in its DER header.
-        header_size = 2 + (der[1] & 0x7F)
-        size = header_size + int.from_bytes(der[2:header_size])
-        certificate = x509.load_der_x509_certificate(der[:size])
-        _ = certificate.subject, certificate.issuer  # names are parsed lazily, and may be malformed
-    except (ValueError, LookupError, TypeError, x509.InvalidVersion):
-        return None
-    return certificate
-
-
-def _expiry_by_openssl(cert: str | os.PathLike[str]) -> Expiry | None:
-    """Read the date of a malformed certificate that only OpenSSL accepts. `ssl` has no public function for that."""
-    try:
-        fields = ssl._ssl._test_decode_cert(cert)  # type: ignore[attr-defined]
-        return Expiry(ssl.cert_time_to_seconds(fields["notAfter"]), cert)
-    except (AttributeError, ValueError, ssl.SSLError):
-        return None
+        try:
+            return x509.load_pem_x509_certificates(pem.read())
+        except (ValueError, x509.InvalidVersion):
+            return []

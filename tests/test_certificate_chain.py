@@ -134,8 +134,7 @@ def test_a_bundle_causes_no_warning(load, caplog, recwarn):
     assert (days_left(security), caplog.messages, recwarn.list) == (20, [], [])
 
 
-@pytest.mark.parametrize("root_days", [20, 90])
-def test_trusted_certificates(load, root_days):
+def test_with_an_unusual_authority_only_the_own_certificate_counts(load):
     """`openssl x509 -addtrust` changes the label, and appends its settings to the certificate."""
     for_servers_and_clients = bytes.fromhex("3016 3014 06082b06010505070301 06082b06010505070302")
 
@@ -143,22 +142,24 @@ def test_trusted_certificates(load, root_days):
         text = ssl.DER_cert_to_PEM_cert(issue(description) + for_servers_and_clients)
         return text.replace(" CERTIFICATE", " TRUSTED CERTIFICATE")
 
-    security = load(trusted("node/root/50"), trusted(f"root/root/{root_days}"))
-    assert days_left(security) == min(root_days, 50)
+    security = load(pem("node/new/50 new/old/3"), trusted("new/new/90"))
+    assert (days_left(security), openssl_accepts(security)) == (50, True)
 
 
-def test_a_certificate_that_only_openssl_can_parse_keeps_its_date(load):
+def test_a_certificate_that_only_openssl_can_parse_is_used_with_a_warning(load, caplog):
     """Some tools write out `critical: FALSE`, which DER forbids."""
     malformed = issue("node/root/50").replace(b"\x13\x01\x01\xff", b"\x13\x01\x01\x00")
     with pytest.raises(ValueError, match="EncodedDefault"):
         x509.load_der_x509_certificate(malformed)
-    assert days_left(load(ssl.DER_cert_to_PEM_cert(malformed), pem("root/root/90"))) == 50
+    assert load(ssl.DER_cert_to_PEM_cert(malformed), pem("root/root/90")).certificate_ends is None
+    assert "nothing will warn before it expires" in caplog.text
 
 
-def test_a_certificate_that_is_commented_out_does_not_count(load):
-    """OpenSSL ignores it, too."""
+def test_a_certificate_that_is_commented_out_causes_a_warning(load, tmp_path, caplog):
+    """OpenSSL ignores it, but `cryptography` refuses the file."""
     renewed = "".join(f"# {line}" for line in pem("root/root/90").splitlines(keepends=True))
-    assert days_left(load(pem("node/root/50"), renewed + pem("root/root/20"))) == 20
+    assert days_left(load(pem("node/root/50"), renewed + pem("root/root/20"))) == 50
+    assert f"{tmp_path / 'ca'} is not in the standard format" in caplog.text
 
 
 def test_paths_may_be_bytes(load):

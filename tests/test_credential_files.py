@@ -24,10 +24,12 @@ def save(file, text, encoding="utf-16-le"):
 @every_encoding
 def test_a_secret_is_what_was_typed(tmp_path, encoding):
     """A secret or HTTP token that was saved with a byte order mark and a Windows line ending is read as it was typed,
-    even if the program reads the file itself in Windows's default encoding. A file with no text is refused."""
+    even if the program reads the file itself. A file with no text is refused."""
     file = save(tmp_path / "secret", SECRET, encoding)
-    for given in (SecretFiles((str(file),)).read(), file.read_bytes(), file.read_text("cp1252").strip()):
+    for given in (SecretFiles((str(file),)).read(), file.read_bytes(), file.read_bytes().strip()):
         assert security_for(ADDRESS, None, given, False).secret == SECRET.encode()
+    with pytest.raises(ValueError, match="read its file with read_bytes"):
+        security_for(ADDRESS, None, file.read_text("cp1252").strip(), False)
     assert token_of(save(file, "token-for-http", encoding)) == "token-for-http"
     with pytest.raises(SecurityError, match="is empty"):
         SecretFiles((str(save(file, "", encoding)),)).read()
@@ -39,7 +41,7 @@ def test_a_token_is_what_was_typed(tmp_path, encoding):
     with `token=Path(...).read_text`, which the guide recommends."""
     token = new_token()
     file = save(tmp_path / "token", token, encoding)
-    for given in (TokenFile(str(file)), file.read_text, file.read_text("cp1252")):
+    for given in (TokenFile(str(file)), file.read_text):
         assert security_for(ADDRESS, None, None, False, token=given).token == parse_token(token)
 
 
@@ -48,6 +50,25 @@ def test_other_secrets_are_unchanged(secret):
     """`as_typed` leaves other secrets unchanged, including spaces at the ends, and random bytes that begin like
     UTF-16."""
     assert as_typed(secret) == secret
+
+
+@pytest.mark.parametrize(
+    ("given", "secret"),
+    [
+        ("0123456789abcdef", b"0123456789abcdef"),
+        ("0123456789abcdef\n", b"0123456789abcdef\n"),
+        ("\ufeff0123456789abcdef", b"0123456789abcdef"),
+        ("\ufeffshort", b"\xef\xbb\xbfshort"),
+        ("pässwörter", "pässwörter".encode()),
+        ("two\r\nlines".encode("utf-16"), b"two\nlines"),
+        ("no mark at all".encode("utf-16-le"), b"no mark at all"),
+        (b"\x00" * 32, b"\x00" * 32),
+        (b"\x41\x00" + b"\x4e" * 8, "A乎乎乎乎".encode()),  # random bytes that happen to be printable UTF-16
+    ],
+)
+def test_a_secret_has_the_same_bytes_as_in_earlier_releases(given, secret):
+    """Otherwise an upgraded member would be locked out."""
+    assert security_for(ADDRESS, None, given, False).secret == secret
 
 
 @pytest.mark.slow
