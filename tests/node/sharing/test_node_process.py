@@ -294,6 +294,25 @@ def test_other_security_settings_are_a_warning(tmp_path, caplog, host):
         assert settings_warned_about(address=address, tls=replace(tls, names=["two"])) == "tls="
 
 
+@pytest.mark.parametrize("host", ["node process", "serve"])
+@pytest.mark.parametrize("name", ["secret", "tls", "archive"])
+def test_a_protection_that_the_node_lacks_is_refused(tmp_path, host, name):
+    """The program would believe that its dict is encrypted or archived."""
+    (address,) = free_addresses(1)
+    values = {"secret": SECRET, "archive": tmp_path / "archive"}
+    if name == "tls":
+        ca = trustme.CA()
+        ca.cert_pem.write_to_path(tmp_path / "ca")
+        ca.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "pem")
+        values["tls"] = TLS(cert=tmp_path / "pem", key=tmp_path / "pem", ca=tmp_path / "ca")
+    open_node = open_attachable if host == "serve" else open_shared
+    refusal = pytest.raises(ValueError, match=f"already running without {name}=")
+    with open_node(tmp_path / "d", address=address, options=QUICK), refusal:
+        open_shared(tmp_path / "d", address=address, timeout=0.1, **{name: values[name]})
+    with open_node(tmp_path / "d", address=address, options=QUICK, **{name: values[name]}):
+        open_shared(tmp_path / "d", address=address, **{name: values[name]}).close()
+
+
 def test_the_secret_is_not_shown(tmp_path: Path) -> None:
     """The secret is neither in the node process's command line or environment nor in a file."""
     (address,) = free_addresses(1)
