@@ -59,7 +59,7 @@ BASE = {name for layer in LAYERS[-4:] for name in layer} | {"security", "status"
 
 MAY_IMPORT = {
     "cli": {
-        "contrib.settings", "contrib.url_mistakes", "api", "api.scheduling.records", "calls.quotas", "calls.revert",
+        "contrib.settings", "api", "api.scheduling.records", "calls.quotas", "calls.revert",
         "storage.archive", "client.rpc", "messages", "storage", "fsm",
     },
     "http": {"api", "aio", "contrib.prometheus", "fsm", "calls.operations"},
@@ -243,10 +243,10 @@ def test_only_support_knows_how_a_dict_is_put_together():
 
 def test_contrib_uses_only_public_names() -> None:
     """Adapters use public names, `errors` and `for_adapters`. They share helpers, but don't import each other."""
-    shared = "caching", "calls", "entries", "keys", "old_deadlines", "opened", "quota", "settings", "url_mistakes"
+    shared = "caching", "calls", "entries", "keys", "old_deadlines", "opened", "quota", "settings"
     helpers = {f"contrib.{name}" for name in shared}
     allowed = {"aio", "api.for_adapters", "errors", "runtime.paths", "runtime.systemd", "token_keys", *helpers}
-    allowed |= {"signals", "text"}
+    allowed |= {"runtime.error_reports", "signals", "text"}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]
     assert len(adapters) > 1
     wrong = [

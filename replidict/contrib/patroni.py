@@ -51,7 +51,7 @@ from replidict import (
 )
 from replidict.contrib.opened import open_dict
 from replidict.contrib.patroni_config import SECTION, Section, pop_environment
-from replidict.contrib.settings import argument_of
+from replidict.runtime.error_reports import HiddenArguments, hiding_credentials
 from replidict.runtime.paths import expand_home
 from replidict.runtime.systemd import notify
 
@@ -87,6 +87,7 @@ class ReplidictDCS(AbstractDCS):
             unreachable, the constructor succeeds, and Patroni waits for it.
     """
 
+    @hiding_credentials
     def __init__(self, config: dict[str, Any], mpp: AbstractMPP) -> None:
         super().__init__(config, mpp)
         self._ttl = int(config.get("ttl") or 30)
@@ -96,8 +97,8 @@ class ReplidictDCS(AbstractDCS):
         self._has_failed = False
         try:
             self._section = Section.parse(config)
-            copy = [f"{self._base_path}/"] if self._section.copy is None else argument_of("copy", self._section.copy)
-            self._arguments = self._section.arguments(patronictl=self._ctl) | {"copy": copy}
+            copy = [f"{self._base_path}/"] if self._section.copy is None else self._section.copy
+            self._arguments = HiddenArguments(self._section.arguments(patronictl=self._ctl), copy=copy)
             self._opened(_countdown(self._retry_timeout))
         except (ValueError, SecurityError, StorageError) as error:
             raise PatroniFatalException(f"{SECTION}: {error}") from None

@@ -13,7 +13,8 @@ import msgspec
 from replidict import TLS, Options, StorageError
 from replidict.api.for_adapters import OPTION_TYPES, warn_of_missing_unit
 from replidict.contrib.opened import open_dict
-from replidict.contrib.settings import SecretFiles, argument_of, listed, overridden, read_file, settings_of, with_files
+from replidict.contrib.settings import SecretFiles, argument_of, listed, merged, read_file, settings_of, with_files
+from replidict.runtime.error_reports import hiding_credentials
 
 SECTION: Final = "replidict"
 
@@ -60,14 +61,17 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
     options: dict[str, Any] = {}
     max_feature_level: int | None = None
 
+    def __repr__(self) -> str:
+        return "Section(...)"  # without the credentials
+
     @classmethod
+    @hiding_credentials
     def parse(cls, section: object) -> Section:
         """Convert the section, as Patroni has read it. Raises `ValueError` for an unknown setting or a wrong type. The
         message contains no value, which might be the secret or a token."""
         if isinstance(section, dict):
             section = {name: value for name, value in section.items() if name not in _ADDED_BY_PATRONI}
-            if isinstance(section.get("data_dir"), str) and "path" not in section:
-                section = _with_settings_of_url(section)
+            section = _read_settings(section)
         try:
             return msgspec.convert(section or {}, cls, strict=False)  # environment variables are strings
         except msgspec.ValidationError as error:
@@ -110,6 +114,7 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
         path = member_settings.pop("data_dir")
         return {"path": path, "share": True, **member_settings, **self._common()}
 
+    @hiding_credentials
     def check(self) -> None:
         """Raise `ValueError` or `SecurityError` if the settings are wrong. Touches neither `data_dir` nor the
         network."""
@@ -140,14 +145,17 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
         return with_files({name: getattr(self, name) for name in names} | {"tls": tls, "options": options})
 
 
-def _with_settings_of_url(section: dict[str, Any]) -> dict[str, Any]:
-    """If `data_dir` is a URL, merge its settings into the section. The fields of `Options` go into `options`."""
-    settings = settings_of(section["data_dir"], section)
+def _read_settings(section: dict[str, Any]) -> dict[str, Any]:
+    """Check the settings, and add those of a URL in `data_dir`. The URL's fields of `Options` go into `options`."""
+    location = section.get("data_dir")
+    if not isinstance(location, str | None) or not section.keys() <= {*Section.__struct_fields__}:
+        return section  # msgspec reports these mistakes
+    settings = settings_of(location, {name: value for name, value in section.items() if name != "data_dir"})
     settings["data_dir"] = settings.pop("path")
     from_url = settings.keys() - section.keys()
     options = {name: settings.pop(name) for name in from_url if name in OPTION_TYPES}
     if options:
-        settings["options"] = overridden(dict(settings.get("options") or {}), options)
+        settings["options"] = merged(dict(settings.get("options") or {}), options)
     return settings
 
 

@@ -45,7 +45,8 @@ from replidict import (
 from replidict.api.for_adapters import SECONDS_MAX
 from replidict.contrib.keys import digest
 from replidict.contrib.opened import must_reconnect, open_dict
-from replidict.contrib.settings import argument_of, overridden, parse_url
+from replidict.contrib.settings import settings_of
+from replidict.runtime.error_reports import HiddenArguments, hiding_credentials
 from replidict.signals import reraise_signal
 
 GROUPS = "tooz/groups/"
@@ -116,18 +117,19 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         Characteristics.LINEARIZABLE,
     )
 
+    @hiding_credentials
     def __init__(self, member_id: bytes, parsed_url: Any, options: dict[str, Any]) -> None:
         super().__init__(_bytes(member_id), parsed_url, options)
         # tooz merges the URL's query into `options`, but drops repeated settings. So keep only the arguments of
         # `get_coordinator` here. `_start` parses the URL itself.
         query = parse_qs(parsed_url.query)
         options = {name: values for name, values in options.items() if values != query.get(name)}
-        arguments = {name: argument_of(name, value) for name, value in utils.collapse(options).items()}
+        arguments = HiddenArguments(utils.collapse(options))
         for name in ("copy", "secret_file"):  # `collapse` keeps only the last item of a list
             if isinstance(items := options.get(name), list | tuple) and len(items) != 1:
                 arguments[name] = items
         self._call_arguments = arguments
-        self._arguments: dict[str, Any] = {}
+        self._arguments = HiddenArguments()
         self._ttl = TTL
         self._url = parsed_url
         self._leading: dict[bytes, Lock] = {}
@@ -144,15 +146,15 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     # -- start and stop -----------------------------------------------------------------------------------------------
 
     @override
+    @hiding_credentials
     def _start(self) -> None:
         try:
-            settings = parse_url(self._url.geturl())  # tooz has read the query, too, but drops what is repeated
-        except ValueError as error:
+            self._arguments = HiddenArguments(settings_of(self._url.geturl(), self._call_arguments))
+        except (TypeError, ValueError) as error:
             raise coordination.ToozConnectionError(str(error)) from None
-        path = settings.pop("path") or ""
-        if not settings.get("peers"):  # tooz has always dropped an empty setting
-            settings.pop("peers", None)
-        self._arguments = overridden(settings, self._call_arguments, "the call of get_coordinator")
+        path = self._arguments.pop("path") or ""
+        if self._arguments.get("connect") is None:
+            self._arguments.setdefault("share", True)
         self._arguments.setdefault("copy", ["tooz/"])  # not narrower, because a token may allow only the locks
         self._ttl = float(self._arguments.pop("timeout", TTL))
         # Releases up to 0.5.0 did not decode a percent sign in this path.
@@ -160,9 +162,8 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         self._open()
 
     def _open(self) -> None:
-        defaults: dict[str, Any] = {"share": True} if self._arguments.get("connect") is None else {}
         with _translated():
-            d = open_dict(path=self._path, **defaults | self._arguments)
+            d = open_dict(path=self._path, **self._arguments)
             try:
                 self._lease: Lease = d.lease(self._ttl)
             except BaseException:

@@ -349,7 +349,7 @@ UNCHECKED_READS = {
     "scan": lambda view: view.scan(max_staleness=60),
     "view": lambda view: view.with_consistency(max_staleness=60)["k"],
     "items of a view": lambda view: list(view.with_consistency(max_staleness=60).items()),
-    "repr": lambda view: (repr(view), repr(view.keys()), repr(view.items())),
+    "repr": lambda view: (repr(view), str(view), str(view.keys()), str(view.items())),
     "status": lambda view: view.status(),
 }
 

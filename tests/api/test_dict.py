@@ -475,10 +475,10 @@ def test_what_belongs_to_a_node_cannot_be_copied(d: Dict) -> None:
 def test_repr_shows_the_content(d: Dict) -> None:
     """`repr` shows the content, as with `dict`, and so do the views."""
     d.update({"a": 1, "b": [1, 2]})
-    assert "2 keys: {'a': 1, 'b': [1, 2]}" in repr(d)
-    assert repr(d.keys()) == "Keys(['a', 'b'])"
-    assert repr(d.values()) == "Values([1, [1, 2]])"
-    assert repr(d.items()) == "Items([('a', 1), ('b', [1, 2])])"
+    assert "2 keys: {'a': 1, 'b': [1, 2]}" in str(d)
+    assert str(d.keys()) == "Keys(['a', 'b'])"
+    assert str(d.values()) == "Values([1, [1, 2]])"
+    assert str(d.items()) == "Items([('a', 1), ('b', [1, 2])])"
 
 
 @pytest.mark.slow

@@ -1,15 +1,17 @@
-"""Sentry's report of a failed call has no entries that the call didn't ask for, and making it never waits."""
+"""The report of a failed call has no credentials and no entries that it didn't ask for. Making it never waits."""
 
 import asyncio
+import socket
 from dataclasses import dataclass
 from unittest.mock import Mock
 
 import pytest
+from sentry_sdk.utils import event_from_exception
 
-from replidict import Archive, ReadTimeout
+from replidict import Archive, ReadTimeout, ReplicatedDict, aio
 from tests.support.clusters import in_an_outage
 from tests.support.concurrency import write_concurrently
-from tests.support.error_reports import OTHERS, error_of, leaks_of, variables_in_report
+from tests.support.error_reports import MARKER, OTHERS, error_of, leaks_of, reports_of, variables_in_report
 from tests.support.internals import copy_of
 
 pytestmark = pytest.mark.slow
@@ -49,6 +51,7 @@ FAILURES = {
     "pop": lambda d: d.pop("absent"),
     "view": lambda d: d.with_consistency(linearizable=True)["absent"],
     "keys": lambda d: [] in d.keys(),  # noqa: SIM118
+    "unhashable key": lambda d: d.get([]),
     "items": lambda d: ([], 1) in d.items(),
     "keys of a view": lambda d: [] in d.with_consistency(linearizable=True).keys(),  # noqa: SIM118
     "typed increment": lambda d: d.sub("te", type=int).increment("xt"),
@@ -81,6 +84,41 @@ def test_a_report_has_no_other_entries_of_a_backup(d, tmp_path):
     d.backup(tmp_path / "backup")
     past = Archive(tmp_path / "backup").at()
     assert not leaks_of(lambda: past["absent"])
+
+
+def test_only_str_shows_entries(d):
+    """Reports use `repr`, also for the variables of the program's own frames."""
+    d.update(OTHERS)
+    view = d.with_consistency(linearizable=True)
+    for each in (d, d.sub("sessions/"), d.aio, view, d.keys(), d.values(), d.items()):
+        assert MARKER in str(each) and MARKER not in repr(each) and "3 keys" in repr(each)
+
+
+async def enter(opening):
+    async with opening:
+        pass
+
+
+STARTS = {
+    "constructor": lambda path, address: ReplicatedDict(path, address=address, secret=MARKER),
+    "with types": lambda path, address: ReplicatedDict[str, int](path, address=address, secret=MARKER),
+    "shared": lambda path, address: ReplicatedDict(path, address=address, secret=[MARKER], share=True),
+    "wrong argument": lambda path, address: ReplicatedDict(path, adress=address, secret=MARKER),
+    "connect": lambda path, address: ReplicatedDict.connect(address, secret=MARKER, timeout=0.05),
+    "aio.open": lambda path, address: asyncio.run(enter(aio.open(path, address=address, secret=MARKER))),
+    "aio.connect": lambda path, address: asyncio.run(enter(aio.connect(address, secret=MARKER, timeout=0.05))),
+}
+
+
+@pytest.mark.parametrize("name", STARTS)
+def test_the_report_of_a_failed_start_has_no_secret(tmp_path, name):
+    """The port is taken by something that is no node. The program's own variables stay in the report."""
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        address = f"127.0.0.1:{taken.getsockname()[1]}"
+        error = error_of(lambda: STARTS[name](tmp_path, address))
+    assert not [reporter for reporter, text in reports_of(error).items() if MARKER in text]
+    event = str(event_from_exception(error))
+    assert MARKER not in event and str(tmp_path) in event
 
 
 @pytest.mark.parametrize("kind", ["own", "connected-none"])

@@ -10,7 +10,6 @@ import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import make_dataclass
-from pathlib import Path
 
 import pytest
 
@@ -104,16 +103,6 @@ def test_sharing_waits_for_another_thread_to_close_the_dict(tmp_path, caplog):
     with opening.result() as shared:
         assert shared["a"] == 1
     assert caplog.text.count("waiting up to 60 s") == 1
-
-
-@pytest.mark.skipif(sys.platform == "win32", reason="no folder can have this name")
-def test_memory_is_not_special(tmp_path, monkeypatch):
-    """The path ":memory:" gives a warning, but is an ordinary directory, because existing programs may have data there.
-    "./:memory:" gives no warning."""
-    monkeypatch.chdir(tmp_path)
-    with pytest.warns(UserWarning, match="always on disk"), ReplicatedDict(":memory:", options=QUICK):
-        assert Path(":memory:").is_dir()
-    ReplicatedDict("./:memory:", options=QUICK).close()
 
 
 def class_of(module, name, *bases):

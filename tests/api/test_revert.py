@@ -388,7 +388,8 @@ def test_printing_a_past_state_shows_its_revision_and_contents(d, now):
     """In a REPL, the user sees what a revert would bring back."""
     revision = d.set("k", 1)
     d["k"] = 2
-    assert repr(now(revision)) == f"<Past at revision {revision}: {{'k': 1}}>"
+    assert repr(now(revision)) == f"<Past at revision {revision}, 1 key>"
+    assert str(now(revision)) == f"<Past at revision {revision}: {{'k': 1}}>"
 
 
 def test_a_revert_succeeds_if_its_evictions_cannot_be_counted(d, now, monkeypatch, caplog):

@@ -259,7 +259,7 @@ def test_functions_of_which_a_call_runs_nothing(d: Dict) -> None:
 
 
 def test_options_are_not_attributes(d: Dict) -> None:
-    """Setting `d.timeout` has no effect, and causes a warning. A subclass may have attributes with the names of
+    """Setting `d.timeout` would have no effect, so it is refused. A subclass may have attributes with the names of
     options."""
 
     class Settings(ReplicatedDict[Any, Any]):
@@ -267,9 +267,8 @@ def test_options_are_not_attributes(d: Dict) -> None:
 
     for name in ("codec", "options", "timeout"):
         for each in (d, d.aio, d.sub("a/")):
-            with pytest.warns(UserWarning, match=f"{name}= is an argument of ReplicatedDict"):
+            with pytest.raises(AttributeError, match=f"give {name}= when you open it"):
                 setattr(each, name, 5)
-    # Neither of these assignments may warn. Warnings are errors in the tests.
     settings = Settings.__new__(Settings)
     settings.timeout = 5  # type: ignore[attr-defined]
     d.label = "jobs"  # type: ignore[attr-defined]

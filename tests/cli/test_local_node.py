@@ -1,7 +1,6 @@
 """`--node` with a directory, or with the URL of an adapter."""
 
 import json
-import shutil
 import subprocess
 import sys
 
@@ -212,51 +211,11 @@ def test_a_url_may_have_a_relative_directory(stopped, monkeypatch, url):
     assert stdout_of(url, "get", "k").strip() == "v"
 
 
-@pytest.mark.filterwarnings("default:.*replidict's URL")
-@pytest.mark.parametrize(
-    "rest",
-    [
-        "?tokenfile=t",
-        "?TOKEN=t",
-        "?secretfile=s",
-        "?prefix=#&token_file=t",
-        "&token=t",
-        "?archive=backups?token=t",
-        "?archive=file:///backups?token=t",
-        "?archive=FILE:///backups?token=t",
-        "?archive=s3:bucket?token=t",
-        "?archive=s3://bucket/dict;token=t",
-        "?archive=s3://bucket/dict/token_file=t",
-        "?archive=s3://bucket/dict?token=rdt_t",
-    ],
-)
-def test_a_command_never_runs_without_the_credentials_in_its_url(tmp_path, rest):
-    """If a URL seems to have credentials that are misspelled or misplaced, the command refuses it. Otherwise it would
-    run with all rights."""
-    done = run(f"replidict://{tmp_path}{rest}", "keys")
-    assert done.exit_code == 2 and "URL" in done.stderr.splitlines()[-1]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("archive", ["gcs://bucket/dict?token=anon", "s3://bucket/token=x/"])
-def test_a_command_takes_a_url_whose_archive_has_a_token(stopped, archive):
-    """A command accepts a URL whose `archive=` value has a token that belongs to the archive."""
-    assert stdout_of(f"replidict://{stopped}?archive={archive}", "get", "k").strip() == "v"
-
-
-def test_a_folder_may_be_named_like_a_token(stopped, tmp_path):
-    """A command doesn't take the folder `token=ETH` for a misplaced access token."""
-    folder = shutil.copytree(stopped, tmp_path / "token=ETH")
-    assert stdout_of(f"replidict://{folder}", "get", "k").strip() == "v"
-
-
-@pytest.mark.filterwarnings("default:.*replidict's URL")
-def test_a_command_warns_once_of_each_setting_that_it_ignores(tmp_path):
-    """A command prints one warning for each thing that it ignores: a repeated option, and a misspelled setting."""
-    done = run(f"replidict://{tmp_path}?max_dict_byte=1MB", "keys", "--limit", "1", "--limit", "2")
-    warned = [line for line in done.stderr.splitlines() if line.startswith("Warning: ")]
-    for line, why in zip(warned, ["--limit is given 2 times", "perhaps for max_dict_bytes="], strict=True):
-        assert why in line
+def test_a_command_warns_once_of_a_repeated_option(tmp_path):
+    """A command prints one warning for an option that it ignores."""
+    done = run(f"replidict://{tmp_path}", "keys", "--limit", "1", "--limit", "2")
+    [warning] = [line for line in done.stderr.splitlines() if line.startswith("Warning: ")]
+    assert "--limit is given 2 times" in warning
 
 
 @pytest.mark.parametrize("form", ["redis://:{}@localhost/0", "replidct:///d?secret={}", "replidict:d?secret={}"])

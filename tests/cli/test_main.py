@@ -174,7 +174,7 @@ def test_one_key_is_singular(tmp_path: Path) -> None:
         d["a"] = 1
         assert " 1 key, revision 1" in stdout_of(d, "status")
         assert " 1 key, revision 1" in stdout_of(d, "backup", tmp_path / "backup")
-        assert " 1 key: " in repr(d)
+        assert " 1 key: " in str(d)
 
 
 def test_an_error_that_names_the_flags_itself_is_kept() -> None:

@@ -63,7 +63,7 @@ def test_a_node_runs_before_it_is_used(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("named", "arguments"),
     [
-        ("linearizable", {"linearizable": "no"}),
+        ("linearizable", {"linearizable": "perhaps"}),
         ("adress", {"adress": "127.0.0.1:7000"}),
         ("peers", {"peers": ["nonsense"]}),
         ("prefix=None", {"prefix": None}),

@@ -1,15 +1,18 @@
 """The URL that all adapters accept, and the files with credentials. `test_tokens.py` connects each adapter by URL."""
 
 import runpy
-import traceback
+import socket
 from dataclasses import asdict
 from inspect import signature
+from pathlib import Path
+from unittest.mock import Mock
 from urllib.parse import urlencode
 
 import pytest
 from celery import Celery
 from celery.exceptions import ImproperlyConfigured as WrongBeat
 from django.core.exceptions import ImproperlyConfigured
+from tooz import ToozError
 from tooz.coordination import get_coordinator
 
 from replidict import Options, ReplicatedDict, SecurityError
@@ -17,32 +20,56 @@ from replidict.contrib import django
 from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.contrib.cachelib import ReplidictCache
 from replidict.contrib.celery import Scheduler
+from replidict.contrib.celery.backend import ReplidictBackend
 from replidict.contrib.key_value import ReplidictStore
-from replidict.contrib.limits import ReplidictStorage
+from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 from replidict.contrib.opened import close_all
 from replidict.contrib.patroni_config import Section
-from replidict.contrib.settings import parse_url, with_files
-from replidict.contrib.url_mistakes import NAMES
+from replidict.contrib.settings import ALL_SETTINGS, parse_url, with_files
 from replidict.token_keys import new_token
 from tests.support.adapters import close_dicts as close_dicts
 from tests.support.clusters import QUICK, cluster, free_addresses
+from tests.support.command import run
+from tests.support.error_reports import reports_of
 from tests.support.wire import SECRET
 
 HIDDEN = new_token()
 
-MAKERS = [
-    lambda url: django.ReplidictCache(url, {}),
-    lambda url: ReplidictCache(path=url),
-    lambda url: ReplidictStore(path=url),
-    lambda url: ReplidictJobStore(path=url),
-    lambda url: Scheduler(Celery(set_as_current=False, changes={"beat_replidict": {"path": url}})),
-    lambda url: Section.parse({"data_dir": url}).arguments(),
-]
+REFUSALS = (TypeError, ValueError, ImproperlyConfigured, WrongBeat, ToozError)
+
+
+def broker(url, **conf):
+    Celery(
+        set_as_current=False, broker=url.replace(":data", f"://{Path.cwd()}/data"), changes=conf
+    ).connection().connect()
+
+
+def backend(url, **conf):
+    ReplidictBackend(Celery(set_as_current=False, changes=conf), url=url)
+
+
+def beat(url, **more):
+    Scheduler(Celery(set_as_current=False, changes={"beat_replidict": {"path": url, **more}}))
+
+
+ADAPTERS = {
+    "Django": lambda url, **more: django.ReplidictCache(url, {"OPTIONS": more}),
+    "cachelib": lambda url, **more: ReplidictCache(path=url, **more),
+    "py-key-value": lambda url, **more: ReplidictStore(path=url, **more),
+    "APScheduler": lambda url, **more: ReplidictJobStore(path=url, **more),
+    "limits": ReplidictStorage,
+    "limits.aio": AsyncReplidictStorage,
+    "tooz": lambda url, **more: get_coordinator(url, b"member", **more).start(),
+    "Patroni": lambda url, **more: Section.parse({"data_dir": url, **more}).check(),
+    "beat": beat,
+    "Celery's broker": broker,
+    "Celery's backend": backend,
+}
 
 
 def test_a_url_is_converted():
     """`parse_url` decodes the path, and converts each setting to its type."""
-    found = parse_url("replidict:///a%20b?peers=&zone=&pickle=false&timeout=1.5&copy=a/,b/&secret_file=x&secret_file=y")
+    found = parse_url("replidict:///a%20b?peers=&pickle=false&timeout=1.5&copy=a/,b/&secret_file=x&secret_file=y")
     expected = {"peers": [], "pickle": False, "timeout": 1.5, "copy": ["a/", "b/"], "secret_file": ["x", "y"]}
     assert found == {"path": "/a b", **expected}
 
@@ -63,8 +90,9 @@ def test_a_url_takes_every_option():
         ("ADDRESS", "neither a directory"),
         ("replidict://HIDDEN@ADDRESS", "give one of these"),
         ("replidict://connect=ADDRESS&token=HIDDEN", "give one of these"),
-        ("replidict://?connect=&token=HIDDEN", "doesn't say where"),
-        ("replidict://?connect=ADDRESS&pickle=0", "must be True or False"),
+        ("replidict://?connect=&token=HIDDEN", "connect has no value"),
+        ("replidict://?token=HIDDEN", "doesn't say where"),
+        ("replidict://?connect=ADDRESS&pickle=maybe", "pickle"),
         ("replidict://?connect=ADDRESS&heartbeat=soon", "heartbeat: 'soon' is not a duration"),
         ("replidict://?connect=ADDRESS&tokn=HIDDEN", "tokn"),
         ("replidict://?connect=ADDRESS&token_file=HIDDEN", "not the token itself"),
@@ -74,47 +102,115 @@ def test_a_url_takes_every_option():
 def test_a_wrong_url_is_refused(url, why, tmp_path, monkeypatch):
     """A wrong URL doesn't become a folder, and the error doesn't show its credentials."""
     monkeypatch.chdir(tmp_path)
-    for make in MAKERS:
-        with pytest.raises((TypeError, ValueError, ImproperlyConfigured, WrongBeat), match=why) as caught:
-            make(url.replace("HIDDEN", HIDDEN).replace("ADDRESS", free_addresses(1)[0]))
-        assert HIDDEN not in "".join(traceback.format_exception(caught.value))
+    for name in ("Django", "cachelib", "py-key-value", "APScheduler", "beat", "Patroni"):
+        with pytest.raises(REFUSALS, match=why) as caught:
+            ADAPTERS[name](url.replace("HIDDEN", HIDDEN).replace("ADDRESS", free_addresses(1)[0]))
+        assert HIDDEN not in str(caught.value)
     assert not list(tmp_path.iterdir())
 
 
-def coordinator(url, **options):
-    found = get_coordinator(url, b"member", **options)
-    found.start()
-    found.stop()
+@pytest.fixture
+def opens_nothing(tmp_path, monkeypatch):
+    """Fails if the test creates a file in its working directory, or opens a port."""
+    monkeypatch.chdir(tmp_path)
+    bind = Mock(side_effect=AssertionError("a port was opened"))
+    monkeypatch.setattr(socket.socket, "bind", bind)
+    yield
+    assert not bind.called and not list(tmp_path.iterdir())
+
+
+MEMBER = "replidict:data?address=127.0.0.1:7400&peers=&secret=HIDDEN&voter=true"
+
+WRONG_URLS = {
+    "unknown": (f"{MEMBER}&discovr=127.0.0.1:7400", "discovr"),
+    "unknown and empty": (f"{MEMBER}&discovr=", "discovr"),
+    "repeated": (f"{MEMBER}&address=127.0.0.1:7401", "address"),
+    "repeated secret": (f"{MEMBER}&secret=another-secret", "secret"),
+    "empty": (f"{MEMBER}&archive=", "archive"),
+    "empty prefix": (f"{MEMBER}&prefix=", "prefix"),
+    "empty file": ("replidict:data?address=127.0.0.1:7400&peers=&secret_file=", "secret_file"),
+    "in the path": (MEMBER.replace("?", "&"), "address"),
+    "in a value": (f"{MEMBER}?zone=a", "zone"),
+}
+
+
+@pytest.mark.parametrize("adapter", ADAPTERS)
+@pytest.mark.parametrize("mistake", WRONG_URLS)
+def test_each_adapter_refuses_a_wrong_setting_in_its_url(adapter, mistake, opens_nothing):
+    """The error names the setting, and no report of it has the secret."""
+    url, name = WRONG_URLS[mistake]
+    with pytest.raises(REFUSALS, match=name) as caught:
+        ADAPTERS[adapter](url.replace("HIDDEN", HIDDEN))
+    assert not [reporter for reporter, text in reports_of(caught.value).items() if HIDDEN in text]
+
+
+@pytest.mark.parametrize("mistake", WRONG_URLS)
+def test_the_command_refuses_a_wrong_setting_in_a_url(mistake, opens_nothing):
+    """The command reads the URL of any adapter with the same parser."""
+    url, name = WRONG_URLS[mistake]
+    done = run(url.replace("HIDDEN", HIDDEN), "set", "key", "value")
+    assert done.exit_code == 2 and name in done.stderr and HIDDEN not in done.stderr
+
+
+@pytest.mark.parametrize("adapter", ADAPTERS)
+@pytest.mark.parametrize(
+    ("url", "name"),
+    [
+        ("replidict://?connect=127.0.0.1:7400&secret=HIDDEN&zone=a", "zone"),
+        (MEMBER.replace("secret", "token"), "token"),
+        (f"{MEMBER}&FOREIGN=1", "FOREIGN"),
+    ],
+)
+def test_each_adapter_refuses_a_misplaced_setting(adapter, url, name, opens_nothing):
+    """A setting may be known, but belong to a node, to a connected process, or to another adapter."""
+    foreign = "leader" if adapter == "Django" else "MAX_ENTRIES"
+    with pytest.raises(REFUSALS, match=name.replace("FOREIGN", foreign)) as caught:
+        ADAPTERS[adapter](url.replace("HIDDEN", HIDDEN).replace("FOREIGN", foreign))
+    assert not [reporter for reporter, text in reports_of(caught.value).items() if HIDDEN in text]
+
+
+@pytest.mark.parametrize("adapter", [name for name in ADAPTERS if not name.startswith("Celery")])
+@pytest.mark.parametrize("setting", [{"discovr": "a:1"}, {"address": "127.0.0.1:7401"}, {"zone": ""}])
+def test_each_adapter_refuses_a_wrong_argument(adapter, setting, opens_nothing):
+    """An argument is unknown, empty, or differs from the same setting in the URL."""
+    with pytest.raises(REFUSALS, match=next(iter(setting))) as caught:
+        ADAPTERS[adapter](MEMBER.replace("HIDDEN", HIDDEN), **setting)
+    assert not [reporter for reporter, text in reports_of(caught.value).items() if HIDDEN in text]
 
 
 @pytest.mark.parametrize(
-    ("make", "warning"),
+    ("make", "why"),
     [
-        (
-            lambda url: django.ReplidictCache(f"{url}&prefix=a/", {"OPTIONS": {"prefix": "b/"}}),
-            "'prefix' is given twice",
-        ),
-        (lambda url: django.ReplidictCache("here", {"OPTIONS": {"path": "there"}}), "'path' is given"),
-        (lambda url: django.ReplidictCache(url, {"TIMEOUT": 1, "timeout": 2}), "'TIMEOUT' is given"),
-        (lambda url: django.ReplidictCache(url, {"OPTION": {"pickle": True}}), "ignores 'OPTION'"),
-        (lambda url: django.ReplidictCache("", {}), "no LOCATION"),
-        (lambda url: django.ReplidictCache(url, {"TIMEOUT": "1h"}), "TIMEOUT='1h' is not a number"),
-        (lambda url: django.ReplidictCache(url, {"OPTIONS": {"MAX_ENTRIES": "10k"}}), "'10k' is not a number"),
-        (lambda url: ReplidictCache(f"{url}&prefix=a/", prefix="b/"), "'prefix' is given"),
-        (lambda url: ReplidictStore(url, share=True), "'share' is given"),
-        (
-            lambda url: ReplidictStore(url, heartbeat=0.02, options=Options(heartbeat=0.01)),
-            "'heartbeat' is given twice",
-        ),
-        (lambda url: ReplidictStorage(f"{url}&timeout=3", timeout=4), "'timeout' is given"),
-        (lambda url: Section.parse({"data_dir": "replidict:///data?zone=a", "zone": "b"}), "'zone' is given"),
-        (lambda url: coordinator(f"{url}&timeout=30", timeout=40), "'timeout' is given"),
+        (lambda: django.ReplidictCache("data", {"OPTIONS": {"path": "there"}}), "path is given twice"),
+        (lambda: django.ReplidictCache("data", {"TIMEOUT": 1, "timeout": 2}), "TIMEOUT is given twice"),
+        (lambda: django.ReplidictCache("data", {"secret": SECRET}), "no setting 'secret'"),
+        (lambda: django.ReplidictCache("data", {"OPTIONS": {"KEY_PREFIX": "a"}}), "'KEY_PREFIX' is unknown"),
+        (lambda: django.ReplidictCache("", {}), "the location is empty"),
+        (lambda: django.ReplidictCache(":memory:", {}), "always on disk"),
+        (lambda: django.ReplidictCache("data", {"TIMEOUT": "1h"}), "TIMEOUT='1h': must be a number"),
+        (lambda: django.ReplidictCache("data", {"OPTIONS": {"MAX_ENTRIES": "10k"}}), "must be a whole number"),
+        (lambda: ReplidictCache(path=""), "the location is empty"),
+        (lambda: ReplidictCache("replidict:data?prefix=a/", prefix="b/"), "prefix is given twice"),
+        (lambda: ReplidictStore(path="data", heartbeat=0.02, options=Options(heartbeat=0.01)), "heartbeat is given"),
+        (lambda: Section.parse({"data_dir": "data", "secret_file": ""}), "secret_file is empty"),
+        (lambda: broker("replidict:data", broker_vhost="shop"), "broker_vhost doesn't keep applications apart"),
+        (lambda: backend("replidict:data", redis_db=2), "redis_db doesn't keep applications apart"),
+        (lambda: broker("replidict:data", broker_transport_options={"secret_file": "a"}), "option 'secret_file'"),
+        (lambda: backend("replidict:data", result_backend_transport_options={"prefix": "a/"}), "option 'prefix'"),
     ],
 )
-def test_no_setting_is_dropped_in_silence(make, warning, tmp_path):
-    """A setting that is given twice, ignored or read in a surprising way causes a warning."""
-    with pytest.warns(UserWarning, match=warning):
-        make(f"replidict://{tmp_path}?share=false")
+def test_no_setting_of_a_framework_is_dropped(make, why, opens_nothing):
+    """Each framework has further places for settings, in which one could get lost."""
+    with pytest.raises(REFUSALS, match=why):
+        make()
+
+
+@pytest.mark.parametrize(("text", "value"), [("True", True), ("on", True), ("1", True), ("no", False), ("0", False)])
+def test_every_boolean_takes_the_same_words(text, value):
+    """That goes for an adapter's settings, the dict's arguments and its options."""
+    names = ("pickle", "share", "lease_reads")
+    found = parse_url("replidict:data?" + urlencode(dict.fromkeys(names, text)))
+    assert all(found[name] is value for name in names)
 
 
 @pytest.mark.parametrize(
@@ -138,18 +234,22 @@ def test_text_that_says_no_does_not_turn_pickling_on(make, tmp_path):
         ("?secret=a#HIDDEN", "write %23"),
         ("?secret=a+HIDDEN", "read as a space"),
         ("?secret=%ffHIDDEN", "write %25"),
-        ("?secret=a&HIDDEN", "an & in its secret"),
-        ("?secret=HIDDEN&secret=b", "secret= is repeated"),
+        ("?secret=a&HIDDEN", "For an & in a secret"),
+        ("?secret=HIDDEN&secret=b", "secret is repeated"),
         ("?peers=a:1&peers=b:1", "separate the addresses with commas"),
         ("?discover=a:1&discover=b:1", "separate the addresses with commas"),
-        ("?timeout=1&timeout=", "timeout= is repeated"),
+        ("?timeout=1&timeout=", "timeout has no value"),
         ("?token_file=", "token_file has no value"),
         ("?insecure", "insecure has no value"),
-        ("?tokenfile=", "perhaps for token_file="),
+        ("?tokenfile=", "'tokenfile' is unknown"),
+        ("?HIDDEN", "setting number 1 of the URL is unknown"),
+        ("?secret=a&b=HIDDEN", "setting number 2 of the URL is unknown"),
+        ("?prefix=a/token=HIDDEN", "token would be a part of what precedes it"),
+        ("?copy=true&copy=a/", "copy is repeated"),
         ("?path=/e", "takes no path="),
-        ("?prefix=a/?ttl=5", "ttl= would be a part of what precedes it"),
-        ("&ttl=5", "ttl= would be a part of what precedes it"),
-        ("?archive=old?ttl=5", "ttl= would be a part of what precedes it"),
+        ("?prefix=a/?ttl=5", "ttl would be a part of what precedes it"),
+        ("&ttl=5", "ttl would be a part of what precedes it"),
+        ("?archive=old?ttl=5", "ttl would be a part of what precedes it"),
     ],
 )
 def test_a_mistake_in_a_url_is_refused(rest, why):
@@ -168,8 +268,9 @@ def test_a_correct_url_is_read_in_full_without_a_warning():
 
 @pytest.mark.parametrize("adapter", [ReplidictCache, ReplidictStore, ReplidictJobStore, ReplidictStorage])
 def test_the_settings_of_each_adapter_are_known(adapter):
-    """`NAMES` includes every adapter's settings. Otherwise, a command would warn of a valid URL of that adapter."""
-    assert signature(adapter).parameters.keys() - NAMES <= {"d", "uri", "wrap_exceptions", "arguments"}
+    """`ALL_SETTINGS` has every adapter's settings. Otherwise, a command would refuse a valid URL of that adapter."""
+    only_arguments = {"d", "uri", "wrap_exceptions", "ignore_delete_many_errors", "arguments"}
+    assert signature(adapter).parameters.keys() - ALL_SETTINGS <= only_arguments
 
 
 def test_connect_refuses_a_url_without_repeating_it():
@@ -180,26 +281,11 @@ def test_connect_refuses_a_url_without_repeating_it():
     assert HIDDEN not in str(caught.value)
 
 
-def test_the_dict_itself_warns_of_a_url(tmp_path, monkeypatch):
-    """`ReplicatedDict` takes no URL, so it warns that it would use one as the name of a directory."""
-    monkeypatch.chdir(tmp_path)
-    with pytest.raises(UserWarning, match="a URL is treated as the name of a directory"):
-        ReplicatedDict("replidict:///data")
-
-
-@pytest.mark.parametrize(
-    "line",
-    [
-        "ReplidictCache('replidict://?connect=127.0.0.1:1&prefix=a/&secret=HIDDEN', prefix='b/')",
-        "ReplicatedDict('replidict:///data?secret=HIDDEN').close()",
-    ],
-)
-def test_a_warning_does_not_print_a_line_with_credentials(tmp_path, monkeypatch, line):
-    """Python prints the line that a warning points at, which may contain a secret. So these warnings point elsewhere,
-    and only name the program's file and line number."""
-    monkeypatch.chdir(tmp_path)
+def test_a_warning_does_not_print_a_line_with_credentials(tmp_path):
+    """Python prints the line that a warning points at, which may contain a secret. So such a warning points elsewhere,
+    and only names the program's file and line number."""
     program = tmp_path / "program.py"
-    program.write_text(line.replace("HIDDEN", HIDDEN))
+    program.write_text(f"ReplidictCache('replidict://?connect=127.0.0.1:1&copy=a/*&secret={HIDDEN}')")
     with pytest.warns(UserWarning, match=r"program\.py, line 1") as caught:
         runpy.run_path(str(program), globals())
     assert str(program) not in [each.filename for each in caught]

@@ -219,7 +219,7 @@ with tempfile.TemporaryDirectory() as path, ReplicatedDict(path) as d:
     for key in keys:
         d[key] = key
     assert list(d) == list(d.keys()) == list(d.values()) == [key for key, _ in d.items()] == keys
-    assert list(reversed(d)) == keys[::-1] and [text for text, _ in d.scan()] == ["x"] and repr(keys[1]) in repr(d)
+    assert list(reversed(d)) == keys[::-1] and [text for text, _ in d.scan()] == ["x"] and repr(keys[1]) in str(d)
     assert d.transact(lambda t: (list(t), t[keys[2]], b"x" in t, b"y" in t, len(t))) == (keys, keys[2], True, False, 3)
 """
     done = subprocess.run([sys.executable, "-bb", "-c", script], capture_output=True, text=True, check=False)

@@ -1,10 +1,16 @@
-"""What sentry-sdk reports about an error. Nothing is sent."""
+"""What Sentry, Django's debug page and loguru report about an error. Nothing is sent."""
 
 from __future__ import annotations
 
+import re
+from traceback import format_exception, walk_tb
+
 import pytest
+from django.template.defaultfilters import pprint
+from loguru import logger
 from sentry_sdk.utils import event_from_exception
 
+import replidict
 from replidict import ReplidictError
 
 MARKER = "of-another-user"
@@ -28,6 +34,34 @@ def variables_in_report(error: Exception) -> list[tuple[str, str]]:
     return [(name, str(value)) for frame in own_frames for name, value in frame["vars"].items()]
 
 
+def reports_of(error: Exception) -> dict[str, str]:
+    """Return what each reporter shows of an error's messages, and of the package's frames."""
+    return {
+        "traceback": "".join(format_exception(error)),
+        "Sentry": str(variables_in_report(error)),
+        "Django": _django_report(error),
+        "loguru": _loguru_report(error),
+    }
+
+
+def _django_report(error: BaseException | None) -> str:
+    """Format the variables as the debug page does. The page itself would need Django's global settings."""
+    if error is None:
+        return ""
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    own_frames = [frame for frame in frames if frame.f_globals.get("__name__", "").startswith("replidict.")]
+    texts = [pprint(value) for frame in own_frames for value in frame.f_locals.values()]
+    return "\n".join([*texts, _django_report(error.__cause__ or error.__context__)])
+
+
+def _loguru_report(error: Exception) -> str:
+    messages: list[str] = []
+    logger.configure(handlers=[{"sink": messages.append, "backtrace": False}])
+    logger.opt(exception=error).error("failed")
+    frames = re.split(r'\n[ >] File "', "".join(messages))
+    return "".join(frame for frame in frames if frame.startswith(replidict.__path__[0]))
+
+
 def leaks_of(call) -> list[str]:
-    """Return the variables that contain `MARKER` in the report of a call that fails."""
-    return [name for name, value in variables_in_report(error_of(call)) if MARKER in value]
+    """Return the reporters that show `MARKER` for a call that fails."""
+    return [reporter for reporter, text in reports_of(error_of(call)).items() if MARKER in text]

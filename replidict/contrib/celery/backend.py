@@ -26,6 +26,7 @@ from replidict.contrib.celery.room import expected_quotas
 from replidict.contrib.celery.site import ClusterUnavailable, Dict, MessageTooLarge, cluster_of, logger, masked
 from replidict.contrib.celery.unused_settings import check_backend
 from replidict.contrib.celery.waiting import StateWait
+from replidict.runtime.error_reports import hiding_credentials
 
 Meta: TypeAlias = dict[str, Any]
 """The state of a task, with its result."""
@@ -53,15 +54,16 @@ class ReplidictBackend(KeyValueStoreBackend):
     supports_failure_expires = True
     is_async = True  # lets a group call its `then` callbacks
 
+    @hiding_credentials
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         super().__init__(app, url=url, **kwargs)
+        check_backend(app.conf)
         self._cluster = cluster_of(url, app.conf.result_backend_transport_options)
         self.task_keyprefix = self._cluster.folder("results")
         self.group_keyprefix = self._cluster.folder("groups")
         self._failure_expires = app.conf.get("result_failure_expires")
         self._last_write: dict[str, int] = {}  # its revision by its key; empty if it stored a success
         expected_quotas[self.task_keyprefix] = self._cluster.max_bytes
-        check_backend(app.conf)
 
     @override
     def __reduce__(self, args: Any = (), kwargs: Any = None) -> Any:

@@ -42,10 +42,11 @@ from typing_extensions import override
 
 from replidict import ClosedError, EncodingError, ReplicatedDict, ReplidictError, SecurityError, StorageError
 from replidict.api.for_adapters import signal_self, wall_times
-from replidict.contrib.celery.site import PREFIX, logger, prefix_of
+from replidict.contrib.celery.site import PREFIX, URL_SETTINGS, logger, prefix_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import completed, opener, token_has_ended
-from replidict.contrib.settings import argument_of, is_url, settings_of, with_files
+from replidict.contrib.settings import is_url, settings_of, with_files
+from replidict.runtime.error_reports import HiddenArguments, hiding_credentials
 
 LIFETIME = 0.5
 """How long the sender's key lasts, as a fraction of `ttl`. The rest of `ttl` is left for an election, in case the
@@ -101,6 +102,7 @@ class Scheduler(beat.Scheduler):
         ReplidictError: As for `ReplicatedDict`.
     """
 
+    @hiding_credentials
     def __init__(self, app: Celery, *args: Any, **kwargs: Any) -> None:
         self._arguments, self._prefix, self._ttl = _settings_of(app)
         self._name = f"{socket.gethostname()}:{os.getpid()}:{uuid.uuid4().hex[:8]}"
@@ -116,6 +118,7 @@ class Scheduler(beat.Scheduler):
         super().__init__(app, *args, **kwargs)
 
     @override
+    @hiding_credentials
     def setup_schedule(self) -> None:
         with _blaming_the_setting():
             self._dict = opener(None, self._prefix, self._arguments, None)
@@ -378,9 +381,9 @@ def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
     """Return the arguments that open the dict, the prefix and the ttl."""
     setting = _setting_as_mapping(app)
     with _blaming_the_setting():
-        given = {name: argument_of(name, value) for name, value in setting.items()}
+        given = dict(setting)
         location = given.pop("path", None)
-        arguments = with_files(settings_of(location, given))
+        arguments = HiddenArguments(with_files(settings_of(location, given, ("prefix", "ttl"))))
     prefix = arguments.pop("prefix", f"{PREFIX}{app.main or 'default'}/")
     ttl = arguments.pop("ttl", 10.0)
     if not isinstance(prefix, str):
@@ -432,7 +435,7 @@ def _setting_from_urls(app: Celery) -> dict[str, Any] | None:
     if not is_url(url):
         return None
     with _blaming_the_setting():
-        setting = settings_of(url, {})
+        setting = settings_of(url, {}, URL_SETTINGS)
     setting.pop("max_bytes", None)
     name = app.main or "default"
     if name == "results":  # the result backend has that prefix, and its keys may be evicted

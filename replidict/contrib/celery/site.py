@@ -54,6 +54,9 @@ T = TypeVar("T")
 
 PREFIX = "celery/"
 
+URL_SETTINGS = ("prefix", "ttl", "max_bytes")
+"""The settings of a URL besides those of the dict."""
+
 OUTAGE_MAX = 600.0
 """How long a running task waits for the cluster, in seconds. If it gave up, its chain or chord would never finish."""
 
@@ -89,7 +92,7 @@ class ClusterAccess:
     def __init__(self, url: str, namespace: str) -> None:
         if not is_url(url):
             raise ValueError(CHOICES)
-        settings = settings_of(url, {})
+        settings = settings_of(url, {}, URL_SETTINGS)
         self.prefix = prefix_of(settings, namespace)
         settings.pop("prefix", None)
         self.max_bytes = max_bytes_of(settings.pop("max_bytes", None))

@@ -26,6 +26,7 @@ from replidict.contrib.celery.unused_settings import check_broker
 from replidict.contrib.celery.waiting import READ_WITHIN
 from replidict.contrib.celery.worker import adapt_worker
 from replidict.contrib.opened import in_use
+from replidict.runtime.error_reports import hiding_credentials
 
 TURN = 0.005
 """For how many seconds messages are delivered before the event loop gets its turn again."""
@@ -63,6 +64,7 @@ class ReplidictTransport(virtual.Transport):
         self._sockets: tuple[socket.socket, socket.socket] | None = None  # the event loop reads the first one
 
     @cached_property
+    @hiding_credentials
     def cluster(self) -> ClusterAccess:
         """The dict and the keys of this connection's URL."""
         if len(set(self.client.alt)) > 1:

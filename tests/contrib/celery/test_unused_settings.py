@@ -1,4 +1,4 @@
-"""Each setting works, doesn't apply, or gives one warning."""
+"""Each setting works, doesn't apply, or gives one warning. `test_settings.py` has those that are refused."""
 
 import re
 
@@ -18,11 +18,11 @@ pytestmark = pytest.mark.slow
     [
         ({}, []),
         ({"result_backend": "rpc://", "broker_transport_options": {"visibility_timeout": 60}}, []),
-        ({"broker_transport_options": {"socket_timeout": 1, "ttl": 5}}, ["socket_timeout", "ttl"]),
+        ({"broker_transport_options": {"socket_timeout": 1}}, ["socket_timeout"]),
         ({"broker_transport_options": {"queue_order_strategy": "random"}}, ["queue_order_strategy"]),
         ({"result_backend_transport_options": {"retry_policy": {}, "global_keyprefix": "a"}}, ["retry_policy"]),
         ({"broker_use_ssl": True, "redis_backend_use_ssl": True}, ["broker_use_ssl", "redis_backend_use_ssl"]),
-        ({"redis_socket_timeout": 1, "redis_db": 2}, ["redis_db", "redis_socket_timeout"]),
+        ({"redis_socket_timeout": 1, "redis_db": 0}, ["redis_socket_timeout"]),
         ({"task_queue_max_priority": 10}, ["x-max-priority"]),
         ({"task_queues": [Queue("celery", expires=60, max_length=5)]}, ["x-expires", "x-max-length"]),
     ],
@@ -41,6 +41,6 @@ def test_an_ignored_setting_gives_one_warning(url, caplog, settings, names):
 
 def test_every_option_of_redis_has_been_considered():
     """Every transport option of kombu's Redis channel is supported, known to be needless, or has specific advice. A new
-    one would get only the general warning."""
+    one would be refused."""
     known = {*unused_settings.BROKER_OPTIONS, *unused_settings.NEEDLESS_OPTIONS, *unused_settings.ADVICE}
     assert set(redis.SentinelChannel.from_transport_options) <= known

@@ -1,0 +1,66 @@
+"""Keeps credentials out of error reports.
+
+Sentry, loguru and Django's debug page record the variables of every frame in a traceback. loguru also records the
+attributes that a frame's current line names.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import wraps
+from traceback import walk_tb
+from types import FrameType
+from typing import Any, ParamSpec, TypeVar
+
+from replidict.text import without_contents
+
+P = ParamSpec("P")
+Returned = TypeVar("Returned")
+
+
+class HiddenArguments(dict[str, Any]):
+    """Arguments that include credentials, and that an object keeps for later. Their `repr` shows none of them."""
+
+    __repr__ = without_contents
+    __sentry_repr__ = without_contents
+
+
+def hiding_credentials(function: Callable[P, Returned]) -> Callable[P, Returned]:
+    """Decorate a function that is given credentials. If it fails, the variables of its frames are removed from the
+    traceback. The program's own frames keep theirs."""
+
+    @wraps(function)
+    def hiding(*arguments: P.args, **named: P.kwargs) -> Returned:
+        earlier_error = sys.exception()
+        try:
+            return function(*arguments, **named)
+        except BaseException as error:
+            del arguments, named
+            _clear_frames(error, {id(earlier_error)})
+            _clear_generic_call(sys._getframe().f_back)
+            raise
+
+    return hiding
+
+
+def _clear_frames(error: BaseException | None, skipped: set[int]) -> None:
+    """Clear the frames of this package and of the standard library, in an error and in those that led to it."""
+    if error is None or id(error) in skipped:
+        return
+    skipped.add(id(error))
+    for frame, _ in walk_tb(error.__traceback__):
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package == "replidict" or package in sys.stdlib_module_names:
+            with suppress(RuntimeError):  # the frame is still running
+                frame.clear()
+            _ = frame.f_locals  # updates the copy of the variables that Python 3.11 and 3.12 keep
+    _clear_frames(error.__cause__, skipped)
+    _clear_frames(error.__context__, skipped)
+
+
+def _clear_generic_call(caller: FrameType | None) -> None:
+    """`ReplicatedDict[str, int](...)` is called by `typing`, whose frame has a copy of the keyword arguments."""
+    if caller is not None and caller.f_globals.get("__name__") == "typing":
+        caller.f_locals.get("kwargs", {}).clear()
