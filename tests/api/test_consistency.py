@@ -404,7 +404,7 @@ def test_repr_never_waits(nodes):
     view = follower.with_consistency(linearizable=True)
     with standing_still(leader):
         assert repr(view) == f"<ConsistentView with linearizable=True of {follower!r}>"
-        assert all("{'a': 1}" in repr(each) for each in (view.keys(), view.values(), view.items()))
+        assert all("{'a': 1}" in str(each) for each in (view.keys(), view.values(), view.items()))
 
 
 def test_a_view_keeps_its_dict_open_and_stays_in_its_process(tmp_path):
