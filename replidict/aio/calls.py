@@ -28,8 +28,6 @@ async def in_thread(
 
     A cancelled call waits until the thread has finished, unless `only_reads` is set. With `cancellable`, it also asks
     the function to stop early (see `runtime.cancellation`).
-
-    Give a lambda instead of a dict's bound method, whose `repr` would put the dict's entries into error reports.
     """
     outcome: Future[Returned] = Future()
     outcome.set_running_or_notify_cancel()  # so that the thread can set it even if `loop_future` is cancelled

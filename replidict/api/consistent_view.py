@@ -209,8 +209,15 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
 
     @override
     def __repr__(self) -> str:
+        return self._describe(repr(self._dict))
+
+    @override
+    def __str__(self) -> str:
+        return self._describe(str(self._dict))
+
+    def _describe(self, dict_text: str) -> str:
         level = "linearizable=True" if self._linearizable else f"max_staleness={self._max_staleness!r}"
-        return f"<{type(self).__name__} with {level} of {self._dict!r}>"
+        return f"<{type(self).__name__} with {level} of {dict_text}>"
 
     # -- writing ----------------------------------------------------------------------------------------------------
     #
@@ -310,6 +317,8 @@ class _CatchingUp(MappingView, Generic[T]):
 
     __sentry_repr__ = without_contents
 
+    _mapping: Mapping[Any, Any]  # set by `MappingView.__init__`
+
     def __init__(self, view: Mapping[Any, Any], current: Callable[[], Collection[T]]) -> None:
         super().__init__(view)
         self._current = current
@@ -322,6 +331,10 @@ class _CatchingUp(MappingView, Generic[T]):
 
     def __contains__(self, item: object) -> bool:
         return item in self._current()
+
+    @override
+    def __str__(self) -> str:
+        return f"{type(self).__name__}({self._mapping})"
 
 
 class _CatchingUpSet(_CatchingUp[T]):

@@ -6,7 +6,6 @@ import functools
 import math
 import os
 import re
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -263,24 +262,10 @@ def _url_settings(text: str) -> dict[str, Any]:
     """Return the settings in an adapter's URL, or none for any other text."""
     if not re.match(r"\s*(async\+)?replidict:(?!\d+\s*(,|$))", text, re.IGNORECASE):  # `replidict:9001` is an address
         return {}
-    from replidict.contrib.settings import settings_of, with_files
+    from replidict.contrib.settings import ADAPTER_SETTINGS, settings_of, with_files
 
-    settings = settings_of(text, {})
-    _check_names(text, settings)
+    settings = settings_of(text, {}, ADAPTER_SETTINGS)
     return settings | with_files(settings)
-
-
-def _check_names(url: str, settings: dict[str, Any]) -> None:
-    """Warn of settings that no adapter takes. Refuse a URL whose token would be lost, because the command might then
-    run with all rights."""
-    from replidict.contrib.url_mistakes import CREDENTIALS, NAMES, has_token, meant_by, unknown_setting
-
-    for name in sorted(settings.keys() - NAMES):
-        if "token" in name.lower() or meant_by(name) in CREDENTIALS:
-            raise click.UsageError(unknown_setting(name, url))
-        warnings.warn(f"{unknown_setting(name, url)}. It is ignored", UserWarning, stacklevel=1)
-    if has_token(url) and not settings.keys() & {"token", "token_file"}:
-        raise click.UsageError("the token in the URL would be ignored: put ? or & before it, and write any # as %23")
 
 
 def directory_in(text: str) -> str:

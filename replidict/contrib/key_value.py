@@ -38,6 +38,7 @@ from replidict.contrib.keys import DIGEST_LENGTH, fitted
 from replidict.contrib.old_deadlines import DEADLINES
 from replidict.contrib.opened import opener
 from replidict.contrib.settings import dict_and_settings, linearizable_of
+from replidict.runtime.error_reports import hiding_credentials
 
 if TYPE_CHECKING:
     from replidict.aio import AsyncDict
@@ -53,8 +54,7 @@ class ReplidictStore(
     """A py-key-value-aio store in a `ReplicatedDict`, shared by all processes and machines of a cluster.
 
     Args:
-        d: An open `ReplicatedDict` or `AsyncDict`, which the store never closes. Or a `replidict:` URL, whose settings
-            override the arguments.
+        d: An open `ReplicatedDict` or `AsyncDict`, which the store never closes. Or a `replidict:` URL.
         path: The directory or URL of the dict to open if `d` is None. The dict is opened immediately if `address` is
             given, otherwise on first use. It is closed at exit.
         prefix: The prefix of this store's keys. Each store in the same dict needs a different one.
@@ -73,6 +73,7 @@ class ReplidictStore(
         ({'theme': 'dark'}, ['settings/alice'])
     """
 
+    @hiding_credentials
     def __init__(
         self,
         d: ReplicatedDict[str, Any] | AsyncDict[str, Any] | str | None = None,

@@ -176,6 +176,7 @@ WHEN_LEFT_OUT = """
     copy_messages.Converted error=''
     copy_messages.Discovered error=''
     copy_messages.Attached settings=None alone=False security=None wants_codec=False wants_discover=False level=5
+        has_archive=True
     copy_messages.AttachRefused try_again=False
     copy_messages.NodeStatus disk_full=False expired=0 frees_room=False serves_urgent=True loaded_at=0
         out_of_memory=None largest_write=0 round_trips={} confirmed_at=0 is_new=False

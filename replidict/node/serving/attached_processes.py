@@ -140,6 +140,7 @@ class AttachedProcesses(CopyFeed[_Process]):
         security: msg.SecuritySettings,
         node_process: NodeProcessState | None,
         clients: LocalClients,
+        has_archive: bool,
     ) -> None:
         """Start accepting connections. `node_process` is given only in a process dedicated to running the node. Raises
         `ReplidictError` if the socket can't be opened."""
@@ -158,6 +159,7 @@ class AttachedProcesses(CopyFeed[_Process]):
         self._backups = backups
         self._clients = clients
         self._security = security
+        self._has_archive = has_archive
         self._node_process = node_process
         self._codec_relay = None if node_process is None else node_process.codec
         self._discover_relay = None if node_process is None else node_process.source
@@ -269,6 +271,7 @@ class AttachedProcesses(CopyFeed[_Process]):
             wants_codec=self._codec_relay is not None and may_start_thread,
             wants_discover=self._discover_relay is not None,
             level=LEVEL,
+            has_archive=self._has_archive,
         )
         self._send(process, reply)
         if not message.in_use:

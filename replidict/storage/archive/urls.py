@@ -33,6 +33,7 @@ from urllib.parse import unquote, urlsplit
 from typing_extensions import override
 
 from replidict.errors import StorageError
+from replidict.options import parse_boolean
 from replidict.runtime.operating_system import path_in_url
 from replidict.runtime.paths import MOVE_DATA, expand_home, refuse_remote
 from replidict.runtime.threads import clock
@@ -166,7 +167,7 @@ def _query(text: str | None) -> dict[str, str]:
 
 def _parse_option(name: str, text: str) -> str | float:
     if text.lower() in ("true", "false"):
-        return text.lower() == "true"
+        return parse_boolean(text)
     if re.fullmatch(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?", text) and not _TEXT_OPTION.search(name.lower()):
         return float(text) if "." in text else int(text)
     return unquote(text)
