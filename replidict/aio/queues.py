@@ -68,7 +68,7 @@ class Stream(BaseStream[V]):
         return await self._driver.run(self._append, value, timeout)
 
     async def destroy(self, *, timeout: Seconds | None = None) -> None:
-        """Remove all entries, and the stream's counter. See `replidict.Stream.destroy`."""
+        """Remove the stream with all its entries. See `replidict.Stream.destroy`."""
         await self._driver.run(self._destroy, timeout)
 
     def follow(self, after: int | None = None) -> Following[V]:
@@ -383,5 +383,5 @@ class Queue(BaseQueue[V]):
         return await self._driver.run(self._unschedule, name, timeout)
 
     async def destroy(self, *, timeout: Seconds | None = None) -> None:
-        """Remove all jobs, the records of the schedules, and the queue's counter. See `replidict.Queue.destroy`."""
+        """Remove the queue, with its jobs and the records of its schedules. See `replidict.Queue.destroy`."""
         await self._driver.run(self._destroy, timeout)
