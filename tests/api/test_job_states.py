@@ -35,18 +35,19 @@ def test_a_job_that_keeps_raising_fails_and_can_be_retried(d):
     """A job that raises an error on each of its `max_attempts` is marked as failed. It then no longer counts in `len`,
     its `unique=` name is free, and `retry` puts it back with its attempts reset."""
     jobs = d.queue("q/", max_attempts=2)
-    assert [jobs.put("x", priority=3, unique="u") for _ in range(2)] == [1, 1]
+    first = jobs.put("x", priority=3, unique="u")
+    assert jobs.put("x", priority=3, unique="u") == first
     jobs.get().give_back(count=False)
     for attempt, state in ((1, "waiting"), (2, "failed")):
         with pytest.raises(ValueError, match="no"), jobs.get():
             raise ValueError(f"no {attempt}")
-        assert jobs.scan() == [JobInfo(1, "x", state, attempt, 3, "u", f"ValueError: no {attempt}")]
+        assert jobs.scan() == [JobInfo(first, "x", state, attempt, 3, "u", f"ValueError: no {attempt}")]
     with pytest.raises(queue.Empty):
         jobs.get(block=False)
     assert len(jobs) == 0 and d.queues() == {"q/": JobCounts(waiting=0, delayed=0, running=0, failed=1)}
-    assert jobs.put("y", unique="u", delay=3600) == 2
-    # Only the first call finds a failed job: job 2 is delayed, and job 3 doesn't exist.
-    assert [jobs.retry(number) for number in (1, 1, 2, 3)] == [True, False, False, False]
+    assert jobs.put("y", unique="u", delay=3600) == first + 1
+    # Only the first call finds a failed job: the second job is delayed, and there is no third.
+    assert [jobs.retry(first + offset) for offset in (0, 0, 1, 2)] == [True, False, False, False]
     with jobs.get() as job:
         assert job.attempts == 1
 
@@ -73,18 +74,17 @@ def test_jobs_are_listed_by_state_and_in_pages(d):
     """`scan` lists the jobs of a state, also in pages, and agrees with `counts`. A job can be cancelled in any
     state."""
     jobs = d.queue("q/")
-    for number in range(1, 9):
-        jobs.put(number, delay=3600 * (number == 5))
+    numbers = [jobs.put(value, delay=3600 * (value == 5)) for value in range(1, 9)]
     running = jobs.get()
     for _ in range(3):
         jobs.get().fail("no")
     expected = {"waiting": [6, 7, 8], "delayed": [5], "running": [1], "failed": [2, 3, 4], None: [*range(1, 9)]}
     assert jobs.counts() == (3, 1, 1, 3) and len(jobs) == 5
-    for state, numbers in expected.items():
-        assert [job.value for job in jobs.scan(state)] == numbers
-        assert [job.number for job in jobs.scan(state, after=2, limit=2)] == [n for n in numbers if n > 2][:2]
+    for state, values in expected.items():
+        assert [job.value for job in jobs.scan(state)] == values
+        assert [job.value for job in jobs.scan(state, after=numbers[1], limit=2)] == [n for n in values if n > 2][:2]
     assert jobs.scan(limit=0) == []
-    assert [jobs.cancel(number) for number in range(10)] == [False, *[True] * 8, False]
+    assert [jobs.cancel(number) for number in (0, *numbers, numbers[-1] + 1)] == [False, *[True] * 8, False]
     assert running.lost.wait(60) and jobs.counts() == (0, 0, 0, 0) and not d
     # Cancelling in a queue that doesn't exist must not create the queue.
     assert not d.queue("mistyped/").cancel(1) and list(d.queues()) == ["q/"]
@@ -132,7 +132,8 @@ def test_a_transaction_adds_its_entries_once_or_not_at_all(d):
     jobs = d.queue("q/")
     audit = d.stream("s/")
     runs = []
-    d["q/0000000000000004"] = "imported"
+    imported = d.queue("other/").put("x") + 4
+    d[f"q/{imported:016}"] = "imported"
 
     def place(t, fails):
         runs.append(t.get("stock"))
@@ -147,7 +148,7 @@ def test_a_transaction_adds_its_entries_once_or_not_at_all(d):
         d.transact(place, True)
     d.transact(place, False)
     assert len(runs) == 4 and audit.read() == [(1, "placed")]
-    assert [job[:2] for job in jobs.scan()] == [(4, "imported"), (5, "mail")]
+    assert [job[:2] for job in jobs.scan()] == [(imported, "imported"), (imported + 1, "mail")]
 
 
 def test_an_injected_failure_hits_the_transaction_that_creates_a_queue(d):
@@ -161,8 +162,8 @@ def test_an_injected_failure_hits_the_transaction_that_creates_a_queue(d):
 
 def test_a_job_that_no_worker_can_decode_fails(d):
     """If `get` can't decode a job on its last attempt, the job fails and records the `DecodingError`."""
-    d.queue("q/").put("text")
-    with pytest.raises(DecodingError, match=r"counts as an attempt.*cancel\(1\)$") as caught:
+    number = d.queue("q/").put("text")
+    with pytest.raises(DecodingError, match=rf"counts as an attempt.*cancel\({number}\)$") as caught:
         d.queue("q/", type=int, max_attempts=1).get()
     wait_until(lambda: d.queue("q/").counts().failed, "it has failed")
     assert d.queue("q/").scan()[0].error == f"DecodingError: {caught.value}" and "Nothing" not in str(caught.value)
@@ -188,7 +189,7 @@ def test_forgetting_the_transaction_is_refused(d):
 @pytest.mark.slow
 def test_a_destroyed_queue_or_stream_leaves_nothing_behind(d):
     """`destroy` removes all entries and bookkeeping of a queue or stream, at most `PER_ENTRY_MAX` keys per command.
-    Other keys under the prefix stay, and numbering starts at 1 again."""
+    Other keys under the prefix stay, and the numbers go on."""
     jobs = d.queue("q/")
     audit = d.stream("s/")
     machine = copy_of(d).machine
@@ -208,12 +209,12 @@ def test_a_destroyed_queue_or_stream_leaves_nothing_behind(d):
     audit.destroy()
     assert running.lost.wait(60) and d.pop("q/settings") == 1 and not d and not d.queues()
     assert not [name for name in set(machine.system_rows) - rows if name.startswith(("job:", "series:"))]
-    assert (jobs.put("x", unique="1"), audit.append("x")) == (1, 1)
+    assert jobs.put("x", unique="1") > running.number and len(jobs) == 1
+    assert audit.append("x") == 2 * PER_ENTRY_MAX + 2
 
 
 def test_a_follower_notices_that_its_stream_was_destroyed(d):
-    """A stream's reader gets `HistoryLost` if the stream is destroyed. Otherwise it would skip the first entries of a
-    new stream with the same prefix."""
+    """A stream's reader gets `HistoryLost` if the stream is destroyed, even if a new one has its prefix by then."""
     audit = d.stream("s/")
     audit.append("old")
     with audit.follow() as entries:
@@ -261,12 +262,13 @@ async def test_coroutines_have_the_same(d):
 
     # The job fails, is retried, is given back, fails again, and is cancelled.
     with pytest.raises(KeyError):
-        async with await waiting:
+        async with await waiting as job:
             raise KeyError("k")
-    assert d.queue("q/").scan("failed")[0].error == "KeyError: 'k'" and await jobs.retry(1) and cancelled.cancelled()
+    assert d.queue("q/").scan("failed")[0].error == "KeyError: 'k'" and cancelled.cancelled()
+    assert await jobs.retry(job.number)
     await (await jobs.get()).give_back(count=False)
     await (await jobs.get()).fail("no")
-    assert d.queue("q/").counts().failed == 1 and await jobs.cancel(1)
+    assert d.queue("q/").counts().failed == 1 and await jobs.cancel(job.number)
 
     # Destroying leaves nothing. Without a full local copy, only the blocking interface can list the queues.
     await jobs.destroy()
@@ -305,4 +307,4 @@ async def test_a_coroutine_can_wait_until_its_job_is_lost(d):
     await jobs.put("x")
     job = await jobs.get()
     assert not await job.wait_lost(0.01)
-    assert await asyncio.gather(job.wait_lost(60), jobs.cancel(1)) == [True, True] and await job.wait_lost(0)
+    assert await asyncio.gather(job.wait_lost(60), jobs.cancel(job.number)) == [True, True] and await job.wait_lost(0)

@@ -128,16 +128,22 @@ def test_a_unique_schedule_skips_times_while_its_job_is_unfinished(any_dict, clo
     assert jobs.scan()[0].priority == -3
 
 
-def test_one_name_for_two_jobs_is_warned_of(d):
-    """Opening a schedule with the name of an open one, but another value, gives a warning. There is none in another
-    queue, or after the first schedule is closed."""
-    with (
-        schedule_every_minute(d, "ann"),
-        schedule_every_minute(d, "ann"),
-        schedule_every_minute(d.sub("other/"), "bob"),
-        pytest.warns(UserWarning, match="'tick' of 'q/'"),
-    ):
-        schedule_every_minute(d, "bob").close()
+def test_one_name_for_two_jobs_is_refused(d):
+    """A schedule with the name of an open one, but another value, raises `ValueError`, also through `aio`. The name is
+    free in another queue, and once all schedules with that name are closed."""
+
+    async def open_in_a_task():
+        await schedule_every_minute(d.aio, "bob")
+
+    first = schedule_every_minute(d, "ann")
+    with schedule_every_minute(d, "ann"), schedule_every_minute(d.sub("other/"), "bob"):
+        first.close()
+        with pytest.raises(ValueError, match="'tick' of 'q/' is already open") as refused:
+            schedule_every_minute(d, "bob")
+        with pytest.raises(ValueError, match="already open"):
+            asyncio.run(open_in_a_task())
+        schedule_every_minute(d, "ann").close()  # the refused one doesn't count, although `refused` keeps it alive
+        del refused
     schedule_every_minute(d, "bob").close()
 
 

@@ -111,9 +111,9 @@ def wait_until_idle(d, queue):
 
 
 @contextmanager
-def idle_worker(d):
-    """It has had a job, and its long ttl makes no difference."""
-    queue = d.queue("idle/", ttl=LONG)
+def idle_worker(d, ttl=SHORT_TTL):
+    """It has had a job."""
+    queue = d.queue("idle/", ttl=ttl)
     queue.put(1)
     with queue.worker(lambda job: None):
         wait_until(lambda: not len(queue), "the job is done")
@@ -199,7 +199,7 @@ def failed_job_of_a_worker(d):
     """The handler has ended when the worker is stopped, so the worker has no job to give back."""
     started = threading.Event()
     may_end = threading.Event()
-    with d.queue("jobs/", ttl=LONG).worker(lambda job: (started.set(), may_end.wait(), {}["failed"]), grace=0):
+    with d.queue("jobs/").worker(lambda job: (started.set(), may_end.wait(), {}["failed"]), grace=0):
         assert started.wait(60)
         yield
         may_end.set()
@@ -246,6 +246,7 @@ WAITS = {
     "long lease": (lambda d: d.lease(LONG), [(0, False)]),
     "long registration": (lambda d: d.register("me", 1, ttl=LONG), [(0, False)]),
     "long leadership": (lambda d: leadership(d, ttl=LONG), [(0, False)]),
+    "long idle worker": (lambda d: idle_worker(d, LONG), [(0, False)]),
     "long idle prefetcher": (lambda d: idle_prefetcher(d, LONG), [(0, False)]),
     "running job": (running_job, [(0, False)]),
     "finished job": (finished_job, []),

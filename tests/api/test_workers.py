@@ -775,6 +775,28 @@ def test_sigterm_in_mid_job_uses_no_attempt(tmp_path):
         assert job_states(d) == [("waiting", 0)]
 
 
+FORKING = """
+import os, sys, warnings
+from replidict import ReplicatedDict
+
+warnings.simplefilter("ignore", DeprecationWarning)
+with ReplicatedDict(sys.argv[1]) as d, d.queue("jobs/").worker(print) as worker:
+    if os.fork() == 0:
+        print(type(worker.error).__name__, flush=True)
+        os._exit(0)
+    os.wait()
+    print(worker.error)
+"""
+
+
+@pytest.mark.slow
+@POSIX
+def test_a_forked_child_has_no_healthy_worker(tmp_path):
+    """The child runs no jobs, so its health check must fail. The parent's worker goes on."""
+    printed = subprocess.check_output([sys.executable, "-c", FORKING, tmp_path], text=True, timeout=120)
+    assert printed.split() == ["ClosedError", "None"]
+
+
 # -- faults ------------------------------------------------------------------------------------------------------------
 
 

@@ -121,3 +121,19 @@ def test_an_election_neither_shortens_nor_restarts_a_ttl(follower, ticks, expect
         follower.clock.note_time()
         assert cmd.decode(commands[-1]) == cmd.Tick(expected + milliseconds)
         follower.seconds += 0.0011
+
+
+@pytest.mark.parametrize(("kind", "ticks"), [(cmd.TimedBatch, [cmd.Tick(4000)]), (cmd.Batch, [])])
+def test_a_new_leader_begins_with_a_tick_if_its_log_may_set_deadlines(follower, kind, ticks):
+    """A key of an unapplied entry may have expired during the outage, and a waiting write must not find it."""
+    unapplied = SimpleNamespace(index=1, command=cmd.encode(kind(1, 1, 0, [])))
+    follower.log.entries_from = lambda first, size: [unapplied]
+    follower.log.last_index = 1
+    appended = []
+    follower.engine.replicated_log = appended
+    follower.engine.transfer = SimpleNamespace(target=None)
+    follower.engine.state = SimpleNamespace(term=3, last_applied=0, is_leader=True)
+    follower.seconds += 4
+    for _ in range(2):
+        follower.clock.step()
+    assert [*map(cmd.decode, appended)] == ticks
