@@ -59,7 +59,7 @@ def test_a_broken_backoff_is_logged_and_the_default_is_used(d, caplog):
         with pytest.raises(KeyError), jobs.get():
             raise KeyError("k")
         assert [(job.state, job.error) for job in jobs.scan()] == [("waiting", "KeyError: 'k'")]
-    wait_until(lambda: caplog.text.count("backoff= has failed for job 1 ") == 8, "each is logged")
+    wait_until(lambda: caplog.text.count("backoff= has failed for job ") == 8, "each is logged")
 
 
 def test_an_interrupted_backoff_strands_no_job(d):

@@ -33,7 +33,7 @@ def test_the_first_entry_does_not_sort_the_dict(large_dict, monkeypatch):
     monkeypatch.setitem(state_machine._PERFORM, cmd.AdoptEntries, adopt)
     with mock.patch.object(KeyIndex, "fill", side_effect=AssertionError("the dict was sorted")):
         assert large_dict.queue("mail/urgent/").put("hello") == 1
-        assert large_dict.queue("mail/").put("hello") == 1
+        assert large_dict.queue("mail/").put("hello") == 2
         assert large_dict.stream("log/").append("hello") == 1
     assert {call.args[1].empty_at for call in adopt.call_args_list} == {1, 2, 3}
 

@@ -87,7 +87,7 @@ def test_a_job_and_its_result_are_one_command(d: Dict, jobs: Queue[Any]) -> None
     # Deleting the job's key takes the job away from its worker.
     del d[next(iter(d))]
     wait_until(lost_job.lost.is_set, "the job is lost")
-    with pytest.raises(LeaseLost, match="job 1 no longer belongs to this worker"), d.transaction() as t:
+    with pytest.raises(LeaseLost, match=f"job {lost_job.number} no longer belongs to this worker"), d.transaction() as t:
         t["result"] = 1
         lost_job.done(t)
     assert "result" not in d
@@ -128,7 +128,8 @@ def test_a_job_is_given_back_when_the_transaction_around_it_fails(
         write_concurrently(
             d.set, "count" if error is TransactionConflict else "other", 1 // (error is TransactionConflict)
         )
-    assert jobs.get(block=False).attempts == 2 and job.number == 1
+    again = jobs.get(block=False)
+    assert again.attempts == 2 and again.number == job.number
 
 
 @in_a_loop
@@ -192,7 +193,7 @@ def test_a_job_that_was_lost_unnoticed_is_not_given_back(jobs: Queue[Any], monke
         yield from write(waiter, Prepared(cmd.EndLeases([job._request.lease.id]), 16), 60)
         return (yield from write(waiter, *arguments))
 
-    with monkeypatch.context() as patch, pytest.raises(LeaseLost, match="job 1 was lost to another worker before"):
+    with monkeypatch.context() as patch, pytest.raises(LeaseLost, match=f"job {job.number} was lost to another worker"):
         patch.setattr(Waiter, "write", write_too_late)
         job.give_back(delay=3600)
     for later_call in (job.done, job.give_back):
@@ -323,7 +324,7 @@ def test_jobs_that_are_imported_while_a_queue_is_created_are_handed_out(
 
     monkeypatch.setattr(proposals, "submit", submit_after_import)
     if use == "put":
-        assert jobs.put("x") == 2
+        assert jobs.put("x") > 1
     with jobs.get(timeout=10) as job:
         assert job.value == "imported"
 
@@ -603,7 +604,7 @@ def test_entries_that_are_imported_later(d: Dict) -> None:
         assert [next(entries).value, next(entries).value] == [2, 3]
         with waiting.result() as job, jobs.get(timeout=60) as other:
             assert (job.value, other.value) == (2, 3)
-    assert (jobs.put("x"), audit.append("x"), len(jobs)) == (4, 4, 1)
+    assert jobs.put("x") > 3 and (audit.append("x"), len(jobs)) == (4, 1)
 
 
 # -- coroutines --------------------------------------------------------------------------------------------------------
@@ -622,7 +623,8 @@ async def test_coroutines_have_the_same(d: Dict) -> None:
         await waiting
 
     # Job "a" is finished by its block, and "b" by a transaction. Job "c" fails, is given back, and is then done.
-    assert [await jobs.put(name) for name in "abc"] == [1, 2, 3]
+    first = await jobs.put("a")
+    assert [await jobs.put(name) for name in "bc"] == [first + 1, first + 2]
     async with jobs.get(timeout=60) as job:
         assert job.value == "a"
     job = await jobs.get(timeout=60)

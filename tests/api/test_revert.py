@@ -219,13 +219,13 @@ def test_no_later_value_stays_under_a_key_that_cant_come_back(d, now, monkeypatc
 
 
 def test_a_job_does_not_inherit_the_state_of_another(d, now):
-    """A destroyed queue reuses its job numbers. A job that `revert` brings back gets its own state and priority, not
-    those of the later job with the same number."""
+    """An imported job may have the number of a destroyed one. A job that `revert` brings back gets its own state and
+    priority, not those of the later job with the same number."""
     jobs = d.queue("jobs/")
-    jobs.put("old", priority=1)
+    number = jobs.put("old", priority=1)
     past = now()
     jobs.destroy()
-    jobs.put("new", priority=2)
+    d[f"jobs/{number:016}"] = "new"
     jobs.get().fail("broken")
     assert d.revert(past) == (0, 1, 0)
     assert [(job.value, job.state, job.priority) for job in jobs.scan()] == [("old", "waiting", 1)]

@@ -100,8 +100,10 @@ def test_each_job_runs_as_in_a_with_block(dict_of_module, start, request, caplog
         put(d, 4)
         wait_until_no_jobs(d)
     assert (results, backoff_calls, job_states(d)) == ([1, 0.5, 0.25], [1, 2], [("failed", 3)])
-    assert d.queue("jobs/").scan()[0].error.startswith("ZeroDivisionError")
-    assert [each.exc_info[0] for each in caplog.records if "at job 2 of" in each.message] == [ZeroDivisionError] * 3
+    (failed,) = d.queue("jobs/").scan()
+    assert failed.error.startswith("ZeroDivisionError")
+    logged = [each.exc_info[0] for each in caplog.records if f"at job {failed.number} of" in each.message]
+    assert logged == [ZeroDivisionError] * 3
 
 
 def test_a_handler_may_end_its_job_itself(d):
@@ -440,7 +442,7 @@ def test_no_error_of_a_job_ends_the_worker(d, start, error, caplog):
                 raise error(0)
 
     def handle(job):
-        if job.number == 2:
+        if job.value.number == 2:
             raise error(0)
 
     put(d, *({"number": number} for number in (1, 2, 3)))
