@@ -87,7 +87,10 @@ def test_a_job_and_its_result_are_one_command(d: Dict, jobs: Queue[Any]) -> None
     # Deleting the job's key takes the job away from its worker.
     del d[next(iter(d))]
     wait_until(lost_job.lost.is_set, "the job is lost")
-    with pytest.raises(LeaseLost, match=f"job {lost_job.number} no longer belongs to this worker"), d.transaction() as t:
+    with (
+        pytest.raises(LeaseLost, match=f"job {lost_job.number} no longer belongs to this worker"),
+        d.transaction() as t,
+    ):
         t["result"] = 1
         lost_job.done(t)
     assert "result" not in d
