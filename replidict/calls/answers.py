@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from replidict.calls.entries import counts_of, entries_of, jobs_of, last_of, length_of
+from replidict.calls.entries import counts_of, dropped_from, entries_of, jobs_of, last_of, length_of, series_of
 from replidict.errors import NotCommitted, ReadTimeout
 from replidict.fsm import commands as cmd
 from replidict.fsm.outcomes import Item
@@ -70,7 +70,8 @@ def finds_nothing(machine: StateMachine, query: q.Query) -> bool:
     never sorts the dict. Only the node's thread may call it."""
     match query:
         case q.ReadEntries(prefix, after=0) if prefix not in machine.coordination.queues.series:
-            return machine.few_under(entry_prefix(prefix)) == []
+            was_destroyed = machine.coordination.queues.numbering.last_destroyed(prefix) > 0
+            return not was_destroyed and machine.few_under(entry_prefix(prefix)) == []
         case q.Pairs(bytes(packed_prefix), limit=1, values=False):
             return machine.few_under(q.unpack_text(packed_prefix)) == []
     return False
@@ -155,7 +156,8 @@ def _entries(copy: DictCopy, query: q.ReadEntries) -> Answer:
         while (item := machine.find(key_of(prefix, after))) is not None and item.revision > query.since:
             after -= 1
     rows = [row_of(machine, item, query.values) for _, _, item in entries_of(copy, prefix, after, query.limit)]
-    return Answer(rows=rows, count=newest_number, series=machine.coordination.queues.series.get(prefix), position=after)
+    series = series_of(copy, prefix)
+    return Answer(rows=rows, count=newest_number, series=series, position=after, dropped=dropped_from(copy, prefix))
 
 
 def _count_entries(copy: DictCopy, query: q.CountEntries) -> Answer:

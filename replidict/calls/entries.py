@@ -10,6 +10,7 @@ import heapq
 from typing import get_args
 
 from replidict.errors import ReplidictError
+from replidict.fsm.numbering import Dropped
 from replidict.fsm.outcomes import Item
 from replidict.fsm.queues import JobRecord, JobState, OtherEntries, Series, key_of, number_in
 from replidict.local_copy.dict_copy import DictCopy
@@ -45,11 +46,19 @@ def series_of(copy: DictCopy, prefix: str) -> Series | None:
     return copy.machine.coordination.queues.series.get(prefix)
 
 
+def dropped_from(copy: DictCopy, prefix: str) -> Dropped:
+    """Return the numbers that a follower of the stream with this prefix must not skip."""
+    return copy.machine.coordination.queues.numbering.dropped_from(prefix)
+
+
 def last_of(copy: DictCopy, prefix: str) -> int:
     """Return the number of the newest entry, or 0 if there is none. Imported entries count even before
-    `ensure_stream_or_queue` has turned them into a stream."""
+    `ensure_stream_or_queue` has turned them into a stream. So do those of a destroyed stream."""
     series = series_of(copy, prefix)
-    return max((number for number, _, _ in entries_of(copy, prefix)), default=0) if series is None else series.last
+    if series is not None:
+        return series.last
+    last_destroyed = copy.machine.coordination.queues.numbering.last_destroyed(prefix)
+    return max((number for number, _, _ in entries_of(copy, prefix, last_destroyed)), default=last_destroyed)
 
 
 def check_kind(copy: DictCopy, prefix: str, jobs: bool) -> None:

@@ -13,6 +13,7 @@ import msgspec
 
 from replidict.fsm.access.tokens import TokenRecord
 from replidict.fsm.locks import Ticket
+from replidict.fsm.numbering import NOTHING_DROPPED, Dropped
 from replidict.fsm.outcomes import Item, KeyChange
 from replidict.fsm.queues import JobRecord, Series
 
@@ -130,6 +131,7 @@ class Answer(_Effect, frozen=True, tag=9):
     tokens: list[TokenRecord] = []
     quotas: list[tuple[str, int, bool, int, int]] = []
     """The fields of each `Quota`."""
+    dropped: Dropped = NOTHING_DROPPED
 
 
 class Page(_Effect, frozen=True, tag=10):

@@ -193,7 +193,7 @@ WHEN_LEFT_OUT = """
     effects.Watching oldest=None
     effects.Standing token=None waits=False reserved=False job=None taken_away=None
     effects.Answer number=0 revision=0 rows=[] count=0 changed=None series=None position=0 job_counts={} holders=[]
-        error=None tokens=[] quotas=[]
+        error=None tokens=[] quotas=[] dropped=(0, 0)
     handshake.Hello level=1 version_name='0.1.0' may_hold_lease=True process_id='' keeps_copy=False
         last_index=4611686018427387903 encrypts=True token_id='' max_frame_bytes=2147483648 highest_level=0
         lineage=Lineage(origin=b'', members_index=0, level=0, roster={})
