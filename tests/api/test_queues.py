@@ -8,6 +8,7 @@ import queue
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -18,6 +19,7 @@ from replidict import (
     HistoryLost,
     LeaseLost,
     NotCommitted,
+    Options,
     OutcomeUnknown,
     Queue,
     ReplicatedDict,
@@ -85,7 +87,10 @@ def test_a_job_and_its_result_are_one_command(d: Dict, jobs: Queue[Any]) -> None
     # Deleting the job's key takes the job away from its worker.
     del d[next(iter(d))]
     wait_until(lost_job.lost.is_set, "the job is lost")
-    with pytest.raises(LeaseLost, match="job 1 no longer belongs to this worker"), d.transaction() as t:
+    with (
+        pytest.raises(LeaseLost, match=f"job {lost_job.number} no longer belongs to this worker"),
+        d.transaction() as t,
+    ):
         t["result"] = 1
         lost_job.done(t)
     assert "result" not in d
@@ -126,7 +131,8 @@ def test_a_job_is_given_back_when_the_transaction_around_it_fails(
         write_concurrently(
             d.set, "count" if error is TransactionConflict else "other", 1 // (error is TransactionConflict)
         )
-    assert jobs.get(block=False).attempts == 2 and job.number == 1
+    again = jobs.get(block=False)
+    assert again.attempts == 2 and again.number == job.number
 
 
 @in_a_loop
@@ -190,7 +196,7 @@ def test_a_job_that_was_lost_unnoticed_is_not_given_back(jobs: Queue[Any], monke
         yield from write(waiter, Prepared(cmd.EndLeases([job._request.lease.id]), 16), 60)
         return (yield from write(waiter, *arguments))
 
-    with monkeypatch.context() as patch, pytest.raises(LeaseLost, match="job 1 was lost to another worker before"):
+    with monkeypatch.context() as patch, pytest.raises(LeaseLost, match=f"job {job.number} was lost to another worker"):
         patch.setattr(Waiter, "write", write_too_late)
         job.give_back(delay=3600)
     for later_call in (job.done, job.give_back):
@@ -321,7 +327,7 @@ def test_jobs_that_are_imported_while_a_queue_is_created_are_handed_out(
 
     monkeypatch.setattr(proposals, "submit", submit_after_import)
     if use == "put":
-        assert jobs.put("x") == 2
+        assert jobs.put("x") > 1
     with jobs.get(timeout=10) as job:
         assert job.value == "imported"
 
@@ -469,28 +475,35 @@ def test_a_new_follower_is_told_if_its_backlog_is_cleared(d: Dict, monkeypatch: 
             entries.next(timeout=60)
 
 
-def test_entries_that_come_back_dont_hide_what_keep_has_dropped(d: Dict, caplog: pytest.LogCaptureFixture) -> None:
-    """A follower that resumes is warned. A new one has missed nothing."""
-    stream = d.stream("s/", keep=1)
-    for n in range(5):
-        stream.append(n)
-    d.update({f"s/{n:016}": "imported" for n in (1, 2)})
-    with stream.follow(after=0) as entries:
-        assert [next(entries).number for _ in range(3)] == [1, 2, 5]
-    assert "skips" not in caplog.text
-    with stream.follow(after=1) as entries:
-        assert [next(entries).number for _ in range(2)] == [2, 5]
-    assert "skips the numbers 3 to 4" in caplog.text
+def test_below_level_8_a_follower_is_warned_of_dropped_entries(tmp_path: Path, caplog) -> None:
+    """Once older entries have come back, the dropped ones look like unused numbers. A new follower has missed nothing.
+    What `keep` drops before the rise counts after it."""
+    with ReplicatedDict(tmp_path, options=Options(max_feature_level=7)) as d:
+        for n in range(5):
+            d.stream("s/", keep=1).append(n)
+            d.stream("later/", keep=1).append(n)
+        d.update({f"s/{n:016}": "imported" for n in (1, 2)})
+        with d.stream("s/").follow(after=0) as entries:
+            assert [next(entries).number for _ in range(3)] == [1, 2, 5]
+        assert "skips" not in caplog.text
+        with d.stream("s/").follow(after=1) as entries:
+            assert [next(entries).number for _ in range(2)] == [2, 5]
+        assert "skips the numbers 3 to 4" in caplog.text
+    with ReplicatedDict(tmp_path) as d:
+        d.update({f"later/{n:016}": "imported" for n in (1, 2)})
+        with d.stream("later/").follow(after=1) as entries, pytest.raises(HistoryLost, match="entry 3 "):
+            list(islice(entries, 2))
 
 
 def test_a_follower_is_not_warned_of_the_numbers_that_a_restore_skips(tmp_path: Path, caplog) -> None:
     """`keep` has dropped none of them."""
-    with ReplicatedDict(tmp_path / "old") as old:
+    options = Options(max_feature_level=7)
+    with ReplicatedDict(tmp_path / "old", options=options) as old:
         old.stream("s/").append("read")
         old.stream("s/").append("unread")
         old.backup(tmp_path / "backup")
     ReplicatedDict.restore(tmp_path / "backup", tmp_path / "new")
-    with ReplicatedDict(tmp_path / "new") as new, new.stream("s/").follow(after=1) as entries:
+    with ReplicatedDict(tmp_path / "new", options=options) as new, new.stream("s/").follow(after=1) as entries:
         new.stream("s/").append("new")
         assert [next(entries).value for _ in range(2)] == ["unread", "new"]
     assert "a follower skips" not in caplog.text
@@ -594,7 +607,7 @@ def test_entries_that_are_imported_later(d: Dict) -> None:
         assert [next(entries).value, next(entries).value] == [2, 3]
         with waiting.result() as job, jobs.get(timeout=60) as other:
             assert (job.value, other.value) == (2, 3)
-    assert (jobs.put("x"), audit.append("x"), len(jobs)) == (4, 4, 1)
+    assert jobs.put("x") > 3 and (audit.append("x"), len(jobs)) == (4, 1)
 
 
 # -- coroutines --------------------------------------------------------------------------------------------------------
@@ -613,7 +626,8 @@ async def test_coroutines_have_the_same(d: Dict) -> None:
         await waiting
 
     # Job "a" is finished by its block, and "b" by a transaction. Job "c" fails, is given back, and is then done.
-    assert [await jobs.put(name) for name in "abc"] == [1, 2, 3]
+    first = await jobs.put("a")
+    assert [await jobs.put(name) for name in "bc"] == [first + 1, first + 2]
     async with jobs.get(timeout=60) as job:
         assert job.value == "a"
     job = await jobs.get(timeout=60)

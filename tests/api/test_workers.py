@@ -100,8 +100,10 @@ def test_each_job_runs_as_in_a_with_block(dict_of_module, start, request, caplog
         put(d, 4)
         wait_until_no_jobs(d)
     assert (results, backoff_calls, job_states(d)) == ([1, 0.5, 0.25], [1, 2], [("failed", 3)])
-    assert d.queue("jobs/").scan()[0].error.startswith("ZeroDivisionError")
-    assert [each.exc_info[0] for each in caplog.records if "at job 2 of" in each.message] == [ZeroDivisionError] * 3
+    (failed,) = d.queue("jobs/").scan()
+    assert failed.error.startswith("ZeroDivisionError")
+    logged = [each.exc_info[0] for each in caplog.records if f"at job {failed.number} of" in each.message]
+    assert logged == [ZeroDivisionError] * 3
 
 
 def test_a_handler_may_end_its_job_itself(d):
@@ -440,7 +442,7 @@ def test_no_error_of_a_job_ends_the_worker(d, start, error, caplog):
                 raise error(0)
 
     def handle(job):
-        if job.number == 2:
+        if job.value.number == 2:
             raise error(0)
 
     put(d, *({"number": number} for number in (1, 2, 3)))
@@ -773,6 +775,28 @@ def test_sigterm_in_mid_job_uses_no_attempt(tmp_path):
             process.kill()
     with ReplicatedDict(tmp_path) as d:
         assert job_states(d) == [("waiting", 0)]
+
+
+FORKING = """
+import os, sys, warnings
+from replidict import ReplicatedDict
+
+warnings.simplefilter("ignore", DeprecationWarning)
+with ReplicatedDict(sys.argv[1]) as d, d.queue("jobs/").worker(print) as worker:
+    if os.fork() == 0:
+        print(type(worker.error).__name__, flush=True)
+        os._exit(0)
+    os.wait()
+    print(worker.error)
+"""
+
+
+@pytest.mark.slow
+@POSIX
+def test_a_forked_child_has_no_healthy_worker(tmp_path):
+    """The child runs no jobs, so its health check must fail. The parent's worker goes on."""
+    printed = subprocess.check_output([sys.executable, "-c", FORKING, tmp_path], text=True, timeout=120)
+    assert printed.split() == ["ClosedError", "None"]
 
 
 # -- faults ------------------------------------------------------------------------------------------------------------
