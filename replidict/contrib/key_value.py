@@ -221,7 +221,7 @@ class ReplidictStore(
 
         async def clear(key_prefix: str) -> None:
             """If `clear` itself were the task, it would count as a call of the program, and not of an adapter."""
-            await (aio.sub(key_prefix) if key_prefix else aio).clear()
+            await (aio.sub(key_prefix, partial=True) if key_prefix else aio).clear()
 
         await asyncio.gather(*map(clear, prefixes))
 

@@ -6,7 +6,6 @@ import asyncio
 import shelve
 import subprocess
 import sys
-import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import make_dataclass
@@ -17,67 +16,6 @@ import pytest
 from replidict import EncodingError, InUseError, ReplicatedDict, ReplidictError
 from tests.support.clusters import QUICK, cluster, wait_until
 from tests.support.wire import SECRET
-
-
-@pytest.mark.parametrize(
-    ("prefixes", "warned"),
-    [
-        (["cart/", "cart:1:", "tmp_", "cart/1/"], None),
-        (["cart/1"], "'cart/12'.*write 'cart/1/'"),
-        (["cart:ann"], "'cart:ann2'"),
-        (["user7"], "'user72'"),
-        (["users", "orders", "users"], None),
-        (["ann", "anna"], "'anna'.*write 'ann/'"),
-        (["anna", "ann"], "'anna'.*write 'ann/'"),
-    ],
-)
-@pytest.mark.parametrize("where", ["dict", "aio", "transaction"])
-@pytest.mark.slow
-def test_a_prefix_without_its_separator(d, prefixes, warned, where):
-    """`sub` warns, at the caller's line, if a prefix has no separator at its end and seems to include the keys of
-    another ID or sub-dict. Other prefixes get no warning."""
-    with d.transaction() as t:
-        parent = {"dict": d, "aio": d.aio, "transaction": t}[where]
-        for prefix in prefixes[:-1]:
-            parent.sub(prefix)
-        if warned is None:
-            parent.sub(prefixes[-1])
-            return
-        with pytest.warns(UserWarning, match=warned) as caught:
-            parent.sub(prefixes[-1])
-    assert caught[0].filename == __file__
-
-
-def test_the_advice_to_add_a_separator_mentions_the_existing_keys(d):
-    """The warning about a missing separator says to move the existing keys one by one. The new prefix would hide them,
-    and clearing the old prefix would delete the moved keys, too."""
-    with pytest.warns(UserWarning, match="write 'user_sessions/', and move its existing keys there one by one"):
-        d.sub("user_sessions")
-
-
-def test_the_id_may_be_in_a_further_sub(d):
-    """The warning about a missing separator also applies to `sub("cart/").sub(id)`. A loop over IDs gets it only
-    once."""
-    with pytest.warns(UserWarning, match="'cart/0'") as caught:
-        [d.sub("cart/").sub(str(user)) for user in range(3)]
-    assert len(caught) == 1
-
-
-def test_resizing_a_quota_without_evict(any_dict):
-    """`set_quota` without `evict=` turns the eviction of an existing quota off, but warns first. If the warning is
-    raised as an error, the quota stays as it was."""
-    d = any_dict
-    d.set_quota("cache/more/", "1MB", evict=True)
-    d.set_quota("cache/", "1MB")
-    d.set_quota("cache/", "1MB", evict=True)
-    with warnings.catch_warnings(action="error"), pytest.raises(UserWarning, match=r"'cache/' stops evicting"):
-        asyncio.run(d.aio.set_quota("cache/", "2MB"))
-    assert d.quotas()[0].evict
-    with pytest.warns(UserWarning, match="evict=True"):
-        d.sub("cache/").set_quota("", "2MB")
-    assert not d.quotas()[0].evict
-    # An explicit `evict=False` gives no warning.
-    d.set_quota("cache/more/", "2MB", evict=False)
 
 
 @pytest.mark.slow
@@ -170,11 +108,10 @@ def test_a_shelf(d):
 @pytest.mark.parametrize(
     ("secret", "call"),
     [
-        (None, lambda d: d.set_quota("cache/*", "1MiB")),
         (SECRET, lambda d: d.create_token("app", read=["cache/*"])),
         (None, lambda d: ReplicatedDict.connect(d.status().address, copy=["cache/*"]).close()),
     ],
-    ids=["quota", "token", "copy"],
+    ids=["token", "copy"],
 )
 def test_a_prefix_that_looks_like_a_pattern_gets_a_warning(tmp_path, secret, call):
     """A prefix that ends in `*` would match no key. The warning names the caller's line, and the prefix to write."""

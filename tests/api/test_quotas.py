@@ -67,6 +67,26 @@ def test_bad_arguments_are_refused(d, prefix, size, evict):
         d.set_quota(prefix, size, evict=evict)
 
 
+def test_a_prefix_with_a_star_is_refused(d):
+    """A prefix is not a pattern, so a quota on "uploads/*" would limit nothing."""
+    with pytest.raises(ValueError, match="is not a pattern: write 'uploads/'"):
+        d.set_quota("uploads/*", "1MB")
+    assert d.quotas() == ()
+
+
+def test_resizing_keeps_the_mode(any_dict):
+    """Without `evict=`, a quota keeps its mode. A new one doesn't evict, whatever the quotas around it do."""
+    d = any_dict
+    d.set_quota("c/", "1MB", evict=True)
+    d.set_quota("c/in/deep/", "1MB", evict=True)
+    d.set_quota("c/in/", "1MB")
+    d.sub("c/").set_quota("", "2MB")
+    asyncio.run(d.aio.set_quota("c/in/", "3MB"))
+    assert [(each.max_bytes, each.evict) for each in d.quotas()[:2]] == [(2_000_000, True), (3_000_000, False)]
+    d.set_quota("c/", "2MB", evict=False)
+    assert not d.quotas()[0].evict
+
+
 def test_sizes_are_taken_as_people_write_them(d):
     """`set_quota` accepts a size such as "200MiB", or a float, which is rounded down. The error for an invalid size
     shows an example."""
@@ -218,7 +238,7 @@ def test_a_restore_does_not_repeat_an_eviction(tmp_path, monkeypatch, caplog, si
 @pytest.mark.slow
 def test_a_quota_is_not_set_if_the_present_one_cannot_be_read(tmp_path):
     """Without a majority, the caller learns that nothing has changed, and doesn't get the error of a read."""
-    with in_an_outage(tmp_path, "own", 0.05) as d, pytest.raises(NotCommitted, match="the quota was not set"):
+    with in_an_outage(tmp_path, "own", 0.05) as d, pytest.raises(NotCommitted, match="nothing was written"):
         d.set_quota("cache/", "1MiB")
 
 

@@ -29,13 +29,22 @@ def test_set_list_and_remove(node):
     assert stdout_of(node, "quota", "set", "c/", "200", "MiB", "--evict").split()[-7:] == [
         "c/", "0", "bytes", "200.0", "MiB", "evict", "0",
     ]  # fmt: skip
-    assert "--evict" in run(node, "quota", "set", "c/", "1k").stderr
+    stdout_of(node, "quota", "set", "c/", "1k", "--no-evict")
     listed = {"prefix": "c/", "max_bytes": 1000, "evict": False, "used_bytes": 0, "evicted": 0}
     assert json.loads(stdout_of(node, "quota", "list", "--json")) == {"quotas": [listed]}
     assert run(node, "set", "c/key", "x" * 1000).exit_code == 5
     assert [run(node, "quota", "remove", "c/").exit_code for _ in range(2)] == [0, 1]
     node.set_quota("\x1b[2J\n", 1000)
     assert r"\x1b[2J\n" in stdout_of(node, "quota", "list")
+
+
+def test_resizing_keeps_the_mode(node):
+    """Without `--evict` or `--no-evict`, an evicting quota goes on evicting. So a size without a unit is refused."""
+    node.set_quota("c/", "1MB", evict=True)
+    node["c/key"] = bytes(10_000)
+    assert "512B" in run(node, "quota", "set", "c/", "512").stderr
+    stdout_of(node, "quota", "set", "c/", "2MB")
+    assert [(each.max_bytes, each.evict) for each in node.quotas()] == [(2_000_000, True)] and "c/key" in node
 
 
 def test_mistakes_are_refused(node):

@@ -56,7 +56,7 @@ def test_copy_needs_the_right_to_read(node):
     """`connect` refuses a `copy=` prefix of which the token may read nothing. It accepts one of which the token may
     read a part."""
     address = node.status().address
-    token = node.create_token("app", read="old/k")
+    token = node.create_token("app", read="old/k", partial=True)
     with pytest.raises(AccessDenied, match=r"'app' may not read any keys that begin with 'new/'.*copy="):
         ReplicatedDict.connect(address, token=token, copy=["old/", "new/"], timeout=60)
     with ReplicatedDict.connect(address, token=token, copy="old/", timeout=60) as d:

@@ -78,6 +78,23 @@ def test_counters_expire(replidict_dict: Dict) -> None:
     assert 0 < attempts <= 51 and 400 < visits <= 501
 
 
+def test_clear_refuses_a_prefix_without_a_separator(replidict_dict: Dict) -> None:
+    """Such a cache reads and writes as any other. But `clear` would also remove its neighbours, so that needs
+    `partial=True`."""
+    replidict_dict["shopping/7"] = "tea"
+    cache = ReplidictCache(replidict_dict, prefix="shop", max_bytes="1MB")
+    cache.set("page", "<p>")
+    with pytest.raises(ValueError, match=r"'shop/'.*partial=True"):
+        cache.clear()
+    assert cache.get("page") == "<p>" and "shopping/7" in replidict_dict
+    assert ReplidictCache(replidict_dict, prefix="shop", partial=True).clear() and not replidict_dict
+
+
+def test_a_url_may_say_partial(tmp_path: Path) -> None:
+    """`partial` is a setting like the cache's others."""
+    assert ReplidictCache(f"replidict://{tmp_path}?prefix=shop&partial=true&share=false").clear()
+
+
 def test_a_dict_or_a_path(replidict_dict: Dict, tmp_path: Path) -> None:
     """A cache needs either a dict or the arguments to open one. Anything else raises a `TypeError`."""
     for arguments in (

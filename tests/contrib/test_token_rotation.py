@@ -100,14 +100,14 @@ def test_a_token_is_widened_and_replaced_without_a_failed_request(tmp_path):
     request fails, and new workers still start after the master's token was revoked."""
     with cluster(tmp_path, 1, secret=SECRET, options=QUICK, timeout=60) as (node,), ExitStack() as stack:
         node.update({"flags/old": 1, "flags/added": 1, "flags/new": 1})
-        (tmp_path / "token").write_text(node.create_token("old", read="flags/old", write=WRITES))
+        (tmp_path / "token").write_text(node.create_token("old", read="flags/old", write=WRITES, partial=True))
         site = Site(stack, tmp_path, node)
         site.shows("old")
 
-        node.update_token("old", read=["flags/old", "flags/added"])
+        node.update_token("old", read=["flags/old", "flags/added"], partial=True)
         site.shows("old", "added")
 
-        (tmp_path / "token").write_text(node.create_token("new", read="flags/new", write=WRITES))
+        (tmp_path / "token").write_text(node.create_token("new", read="flags/new", write=WRITES, partial=True))
         site.reload()
         site.shows("new")
         node.revoke_token("old")

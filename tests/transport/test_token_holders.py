@@ -248,7 +248,9 @@ def test_a_program_needs_nothing_but_its_token(tmp_path, mode, certificates):
     """
     [address] = free_addresses(1)
     with ReplicatedDict(tmp_path / "d", address=address, **security_arguments(mode, certificates)) as node:
-        with ReplicatedDict.connect(address, token=node.create_token("program", write=["k"]), timeout=60) as d:
+        with ReplicatedDict.connect(
+            address, token=node.create_token("program", write=["k"], partial=True), timeout=60
+        ) as d:
             d["k"] = 1
         with pytest.raises(AccessDenied, match="doesn't know this token"):
             ReplicatedDict.connect(address, token=TEXT, timeout=60)
@@ -266,7 +268,7 @@ def test_only_its_own_cluster_stops_a_program(tmp_path):
 
     with ExitStack() as stack:
         with node("own") as own:
-            token = own.create_token("program", write=["k"])
+            token = own.create_token("program", write=["k"], partial=True)
             stopped = []
             d = stack.enter_context(ReplicatedDict.connect(address, token=token, timeout=60))
             d.on_stop(stopped.append)
@@ -289,9 +291,9 @@ def test_a_restored_cluster_stops_a_program_whose_token_it_lacks(tmp_path):
     [address] = free_addresses(1)
     with ExitStack() as stack:
         with ReplicatedDict(tmp_path / "own", address=address, options=QUICK, timeout=60) as own:
-            own.create_token("older", write=["k"])
+            own.create_token("older", write=["k"], partial=True)
             own.backup(tmp_path / "backup")
-            token = own.create_token("program", write=["k"])
+            token = own.create_token("program", write=["k"], partial=True)
             stopped = []
             stack.enter_context(ReplicatedDict.connect(address, token=token, timeout=60)).on_stop(stopped.append)
         ReplicatedDict.restore(tmp_path / "backup", tmp_path / "restored", address)
@@ -321,7 +323,7 @@ def test_a_write_that_is_too_large_for_the_node_fails(tmp_path):
     [address] = free_addresses(1)
     with (
         ReplicatedDict(tmp_path / "d", address=address, options=Options(max_value_bytes=1000)) as node,
-        ReplicatedDict.connect(address, token=node.create_token("program", write=["k"]), timeout=60) as d,
+        ReplicatedDict.connect(address, token=node.create_token("program", write=["k"], partial=True), timeout=60) as d,
     ):
         with pytest.raises(EncodingError, match="more than the node accepts"):
             d["k"] = bytes(3_000_000)

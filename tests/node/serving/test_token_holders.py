@@ -141,7 +141,7 @@ def test_transactions_that_conflict_get_through(node, token):
     runs = []
 
     def body(t):
-        runs.append(len(t.sub("o")) + t["flags/n"])
+        runs.append(len(t.sub("o", partial=True)) + t["flags/n"])
         t["own/n"] += 1
 
         # Cause nine conflicts: four on the writable key, then five on the read-only one.
