@@ -3,7 +3,8 @@
 Rules:
 
 1. A query that is not in `TOUCHES` is refused, and so is one that names a key, queue, stream or lock that the token may
-   not read. A query for a prefix is answered as if the dict had only what the token may read.
+   not read. A query for a prefix is answered as if the dict had only what the token may read. It is refused if the
+   token may read no key with that prefix.
 2. An answer doesn't show the numbers of leases and requests. A member counts its leases upwards, so a token's holder
    could otherwise take the number of another program's next lease.
 """
@@ -40,6 +41,10 @@ def _keys(query: q.Find) -> Iterable[Touch]:
     return (key_touch(key, writes=False) for key in with_keep_alive_by_size(keys))
 
 
+def _listing(query: Any) -> list[Touch]:
+    return [Touch("listing", q.unpack_text(query.prefix or b""), writes=False)]
+
+
 def _entries(query: Any) -> list[Touch]:
     return [Touch("entries", query.prefix, writes=False)]
 
@@ -49,7 +54,7 @@ def _lock(query: q.Holders) -> list[Touch]:
 
 
 def _queue(query: q.CountJobs) -> list[Touch]:
-    return [] if query.nested else [Touch("entries", q.unpack_text(query.prefix), writes=False)]
+    return _listing(query) if query.nested else [Touch("entries", q.unpack_text(query.prefix), writes=False)]
 
 
 def check_query(access: Access, query: q.Query) -> None:
@@ -73,10 +78,10 @@ def answer_for(access: Access, copy: DictCopy, query: q.Query) -> Answer:
 
 
 def _in_full(access: Access, copy: DictCopy, query: q.Query) -> Answer:
-    """Answer a query without filtering, because it reads only what it names. A query that names nothing needs the right
-    to read all keys."""
-    touches = [*TOUCHES[type(query)].touches(query)] or [Touch("prefix", "", writes=False)]
-    access.check(*touches)
+    """Answer a query without filtering, because it reads only what it names. A listing, or a query that names nothing,
+    needs the right to read all keys."""
+    named = [touch for touch in TOUCHES[type(query)].touches(query) if touch.kind != "listing"]
+    access.check(*named or [Touch("prefix", "", writes=False)])
     return answer_to(copy, query)
 
 
@@ -108,8 +113,7 @@ def _quotas(access: Access, copy: DictCopy, query: q.Quotas) -> Answer:
 
 
 def _usage(access: Access, copy: DictCopy, query: q.SumUsage) -> Answer:
-    visible = access.visible(q.unpack_text(query.prefix))
-    return sum_usage(copy.machine, query, visible) if visible else Answer()
+    return sum_usage(copy.machine, query, access.visible(q.unpack_text(query.prefix)))
 
 
 def _without_request(row: Row) -> Row:
@@ -178,10 +182,10 @@ class _Rule(NamedTuple):
 
 TOUCHES: dict[type, _Rule] = {
     q.Find: _Rule(_keys, _find),
-    q.Pairs: _Rule(nothing, _merged),
-    q.Count: _Rule(nothing, _merged),
-    q.Last: _Rule(nothing, _merged),
-    q.SumUsage: _Rule(nothing, _usage),
+    q.Pairs: _Rule(_listing, _merged),
+    q.Count: _Rule(_listing, _merged),
+    q.Last: _Rule(_listing, _merged),
+    q.SumUsage: _Rule(_listing, _usage),
     q.Holders: _Rule(_lock, _holders),
     q.ReadEntries: _Rule(_entries, _in_full),
     q.CountEntries: _Rule(_entries, _in_full),

@@ -97,7 +97,7 @@ NAMING = {
     "ReplicatedDict.watch": (READS, lambda d, k: inside(d.watch(k, snapshot=True), lambda watch: watch.next(60))),
     "ReplicatedDict.on_change": (READS, lambda d, k: inside(d.on_change(repr, k, snapshot=True), catch_up)),
     "ReplicatedDict.leader": (READS, lambda d, k: blocking(d).leader(k)),
-    "ReplicatedDict.sub": (READS, lambda d, k: d.sub(k[:-1]).get(k[-1])),
+    "ReplicatedDict.sub": (READS, lambda d, k: d.sub(k[:-1], partial=True).get(k[-1])),
     "ReplicatedDict.__setitem__": (WRITES, lambda d, k: blocking(d).__setitem__(k, 2)),
     "ReplicatedDict.__delitem__": (WRITES, lambda d, k: blocking(d).__delitem__(k)),
     "ReplicatedDict.submit": (WRITES, lambda d, k: blocking(d).submit(k, 2).result()),
@@ -118,8 +118,8 @@ NAMING = {
     "ReplicatedDict.update": (WRITES, lambda d, k: d.update({"own/x": 1, k: 2})),
     "ReplicatedDict.set_many": (WRITES, lambda d, k: d.set_many({k: 2}, ttl=600)),
     "ReplicatedDict.delete_many": (WRITES, lambda d, k: d.delete_many([k])),
-    "ReplicatedDict.clear": (WRITES, lambda d, k: d.sub(k).clear()),
-    "ReplicatedDict.revert": (WRITES, lambda d, k: d.sub(k + "/old").revert(past_with(k + "/old"))),
+    "ReplicatedDict.clear": (WRITES, lambda d, k: d.sub(k, partial=True).clear()),
+    "ReplicatedDict.revert": (WRITES, lambda d, k: d.sub(k + "/old", partial=True).revert(past_with(k + "/old"))),
     "ReplicatedDict.lease": (WRITES, with_lease),
     "ReplicatedDict.register": (WRITES, lambda d, k: inside(d.register(k, 2), lambda entry: entry.update(3))),
     "ReplicatedDict.lock": (WRITES, lambda d, k: inside(d.lock(k), lambda held: d.set("own/x", 1, fence=held))),
@@ -132,7 +132,7 @@ NAMING = {
     "ReplicatedDict.stream": (WRITES, lambda d, k: d.transact(lambda t: d.stream(k + "/log/").append(1, t))),
     "Transaction.get": (READS, in_transaction(lambda t, k: (list(t), t.get(k)))),
     "Transaction.versioned": (READS, in_transaction(lambda t, k: t.versioned(k))),
-    "Transaction.sub": (READS, in_transaction(lambda t, k: t.sub(k[:-1])[k[-1]])),
+    "Transaction.sub": (READS, in_transaction(lambda t, k: t.sub(k[:-1], partial=True)[k[-1]])),
     "Transaction.set": (WRITES, in_transaction(lambda t, k: t.set(k, 2, keep_ttl=True))),
     "Transaction.set_many": (WRITES, in_transaction(lambda t, k: t.set_many({k: 2}, ttl=600))),
     "Transaction.update": (WRITES, in_transaction(lambda t, k: t.update({k: 2}))),
@@ -140,7 +140,7 @@ NAMING = {
     "Transaction.increment": (WRITES, in_transaction(lambda t, k: t.increment(k))),
     "Transaction.pop": (WRITES, in_transaction(lambda t, k: t.pop(k))),
     "Transaction.delete_many": (WRITES, in_transaction(lambda t, k: t.delete_many([k]))),
-    "Transaction.clear": (WRITES, in_transaction(lambda t, k: t.sub(k).clear())),
+    "Transaction.clear": (WRITES, in_transaction(lambda t, k: t.sub(k, partial=True).clear())),
     "Lock.acquire": (WRITES, lambda d, k: acquire(d.lock(k, shared=True))),
     "Lock.locked": (READS, lambda d, k: blocking(d).lock(k).locked()),
     "Queue.put": (WRITES, lambda d, k: d.queue(k + "/jobs/").put(1, unique="once", delay=600)),
@@ -261,7 +261,6 @@ def connect(node, request):
 
 @pytest.mark.slow
 @pytest.mark.further_cases_exhaustive
-@pytest.mark.filterwarnings("ignore:the prefix .* doesn't end with a separator")  # any key also serves as a prefix
 def test_calls_that_name_something(node, connect):
     """A call that names a key, lock, queue or stream works if the token allows that prefix. Otherwise it raises
     `AccessDenied`, which names the token and the key, and changes nothing."""
@@ -304,9 +303,9 @@ def test_listings_show_only_what_may_be_read(node, connect):
         asyncio.run(try_all())
 
 
-def test_a_listing_of_which_nothing_may_be_read_warns_once(connect):
-    """Listing a prefix of which the token may read nothing gives a warning that names the token and the prefix, but
-    only the first time."""
+def test_a_listing_of_which_nothing_may_be_read_is_refused(connect):
+    """Listing or watching a prefix of which the token may read nothing raises an error that names the token and the
+    prefix. It doesn't look empty."""
     d = connect(read="flags/")
     calls = [
         len,
@@ -315,6 +314,8 @@ def test_a_listing_of_which_nothing_may_be_read_warns_once(connect):
         lambda sub: sub.scan(),
         lambda sub: sub.snapshot(),
         lambda sub: sub.usage(),
+        lambda sub: sub.quotas(),
+        lambda sub: sub.popitem(),
         lambda sub: sub.transact(lambda t: t.scan()),
         lambda sub: sub.transact(len),
         lambda sub: sub.read(sub.queues) if hasattr(sub, "sync") else sub.queues(),
@@ -322,11 +323,9 @@ def test_a_listing_of_which_nothing_may_be_read_warns_once(connect):
     ]
 
     async def try_all():
-        for number, call in enumerate(calls):
-            with pytest.warns(UserWarning, match=f"'app .* may not read any keys that begin with 'blocked/{number}/'"):
-                await done(call(d.sub(f"blocked/{number}/")))
-            # Warnings are errors in the tests, so a second one would fail here.
-            await done(call(d.sub(f"blocked/{number}/")))
+        for call in calls:
+            with pytest.raises(AccessDenied, match=r"'app .* may not read any keys that begin with 'blocked/'"):
+                await done(call(d.sub("blocked/")))
 
     asyncio.run(try_all())
 

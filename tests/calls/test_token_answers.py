@@ -34,7 +34,7 @@ def test_a_listing_has_exactly_the_readable_keys(copy, monkeypatch, tries):
     monkeypatch.setattr(token_answers, "TRIES", tries)
     readable = KEYS[:4]
     assert set(keys_in(answer_for(ACCESS, copy, q.Pairs(None)))) == set(readable)
-    for prefix in ["", "a/", "a/x", "a/x/1", "b/", "c/"]:
+    for prefix in ["", "a/", "a/x", "a/x/1", "c/"]:
         keys = [key for key in readable if key.startswith(prefix)]
         assert answer_for(ACCESS, copy, q.Count(prefix.encode())).count == len(keys)
         assert keys_in(answer_for(ACCESS, copy, q.Last(prefix.encode()))) == keys[-1:]
@@ -83,6 +83,15 @@ def test_a_lookup_does_not_show_the_size_of_the_dict(copy):
     assert answer_for(ACCESS, copy, q.Find([encode_key("c/1")])).count == 0
 
 
+@pytest.mark.parametrize(
+    "query", [q.Pairs(b"b/"), q.Count(b"b/"), q.Last(b"b/"), q.SumUsage(b"b/", None), q.CountJobs(b"b/", nested=True)]
+)
+def test_a_listing_without_a_readable_key_is_refused(copy, query):
+    """An empty answer would look as if there were no such keys."""
+    with pytest.raises(AccessDenied, match="may not read any keys that begin with 'b/'"):
+        answer_for(ACCESS, copy, query)
+
+
 def test_other_locks_and_queues_are_hidden_and_so_are_the_numbers_of_leases(d):
     def ask(query):
         return answer_for(ACCESS, copy_of(d), query)
@@ -94,7 +103,6 @@ def test_other_locks_and_queues_are_hidden_and_so_are_the_numbers_of_leases(d):
             assert [(name, each.request, each.lease) for name, each, _ in ask(query).holders] == [("c/lock", 0, 0)]
         assert [(row.job.request, row.job.lease) for row in ask(q.Jobs("c/jobs/", None, 0, None)).rows] == [(1, 0)]
         assert list(ask(q.CountJobs(b"", nested=True)).job_counts) == ["c/jobs/"]
-        assert not ask(q.CountJobs(b"b/", nested=True)).job_counts
 
 
 def test_a_token_cannot_have_any_number_of_ranges_checked():

@@ -48,11 +48,12 @@ COMMANDS = {
     ),
     "increment": Lines(("app/number",), ("other/number", "flags/number")),
     "delete": Lines(
-        ("app/key", "--prefix app/n"), ("flags/beta", "other/key --if-revision 1", "--prefix app", "--prefix other/")
+        ("app/key", "--prefix app/n --partial"),
+        ("flags/beta", "other/key --if-revision 1", "--prefix app --partial", "--prefix other/"),
     ),
-    "keys": Lines(("", "--values", "other/ --values --local")),
-    "watch": Lines((), ("other/key",)),  # a watch that is allowed never returns: see below
-    "export": Lines(("", "other/")),
+    "keys": Lines(("", "--values", "app/empty/"), ("other/", "other/ --values --local")),
+    "watch": Lines((), ("other/key", "--prefix other/")),  # a watch that is allowed never returns: see below
+    "export": Lines(("", "app/empty/"), ("other/",)),
     "import": Lines(("settings.json --prefix app/",), ("settings.json", "settings.json --prefix flags/")),
     "jobs": Lines(
         ("app/jobs/", "app/typo/", "app/jobs/ --cancel 1"),
@@ -60,14 +61,14 @@ COMMANDS = {
     ),
     "lock": Lines(("app/free -- true",), ("other/free -- true", "flags/free -- true")),
     "locks": Lines(("", "--json")),
-    "usage": Lines(("", "other/", "--json")),
+    "usage": Lines(("", "--json"), ("other/",)),
     "clients": Lines(refused=("",)),
     "break-lock": Lines(("app/broken {broken}",), ("other/lock {other}",)),
     "add": Lines(refused=("127.0.0.1:1",)),
     "remove": Lines(refused=("127.0.0.1:1",)),
     "transfer": Lines(refused=("",)),
     "backup": Lines(refused=("backup",)),
-    "revert": Lines(("n0 --at 1 --prefix app/key",), ("n0 --at 1 --prefix other/",)),
+    "revert": Lines(("n0 --at 1 --prefix app/key --partial",), ("n0 --at 1 --prefix other/",)),
     "bench": Lines(refused=("--seconds 0.1 --connections 1",)),
     "quota set": Lines(refused=("app/ 1MB",)),
     "quota list": Lines(("", "--json")),
@@ -242,22 +243,11 @@ def test_running_commands_end_with_their_token(both, tmp_path):
             lock.kill()
 
 
-@pytest.mark.parametrize("line", ["keys", "keys --values", "export"])
-def test_an_unreadable_prefix_does_not_just_look_empty(both, line):
-    """Listing a prefix that the token may not read prints a warning. A prefix that is just empty, or partly readable,
-    gets none."""
-    node, token = both
-    for prefix, count in {"other/": 1, "app/empty/": 0, "": 0}.items():
-        done = run(node, *line.split(), prefix, REPLIDICT_TOKEN=token)
-        assert (done.exit_code, done.stderr.count("Warning: the token 'app' may not read any keys")) == (0, count)
-
-
-def test_a_watch_follows_the_updates_of_its_token(both, capsys):
-    """A watch warns while its token may not read the prefix. It gets events once that right is added, and ends when the
-    right is taken away again."""
+def test_a_watch_follows_the_updates_of_its_token(both):
+    """A watch gets the events of a prefix once its token may read that, and ends when the right is taken away again."""
     node, token = both
     with connector(node.status().address, 60, {"tls": None, "secret": None, "insecure": False, "token": token})() as c:
-        parts = c.stream(WatchRequest, None, "other/", None)
+        parts = c.stream(WatchRequest, None, "", None)
         next(parts)
         node.update_token("app", read=["flags/", "other/"])
         revision = node.set("other/key", 1)
@@ -265,7 +255,6 @@ def test_a_watch_follows_the_updates_of_its_token(both, capsys):
         node.update_token("app", read="flags/")
         with pytest.raises(AccessDenied, match="has lost some of its rights"):
             list(parts)
-    assert capsys.readouterr().err.count("may not read any keys that begin with 'other/'") == 1
 
 
 def test_a_token_that_may_have_been_created_must_be_revoked(both, monkeypatch):

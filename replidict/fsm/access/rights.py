@@ -29,8 +29,9 @@ LOCK_KEY_MAX = 60
 class Touch(NamedTuple):
     """Something that is read or written."""
 
-    kind: Literal["key", "prefix", "entries", "lock", "cluster"]
-    """A key, all keys with a prefix, a queue or stream, a lock, or what only programs without a token may do."""
+    kind: Literal["key", "prefix", "listing", "entries", "lock", "cluster"]
+    """A key, all keys with a prefix, those of them that may be read, a queue or stream, a lock, or what only programs
+    without a token may do."""
     name: Hashable
     """The key, the prefix ("" for the whole dict) or the lock's name. For "cluster", a phrase such as "back up"."""
     writes: bool = True
@@ -49,6 +50,8 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
         prefixes = self.write if writes else self.read + self.write
         if kind == "cluster":
             return False  # no token may manage the cluster
+        if kind == "listing":  # if it could show no key, it would look empty
+            return bool(self.visible(str(name)))
         if kind == "lock" and isinstance(name, str) and name.startswith(TRANSACT_LOCK):
             name = _key_of_lock(name)  # the lock that `transact` takes for a key needs the right to that key
             if name is not None and len(name) == LOCK_KEY_MAX:  # the key may have been cut, so cut the prefixes too
@@ -74,17 +77,6 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
         """Return the readable parts of these prefixes, as sorted prefixes that don't overlap."""
         inner = [each for each in self.read + self.write if each.startswith(prefixes)]
         return outermost([*filter(self.may_read, prefixes), *inner])
-
-    def reads_nothing(self, prefix: str) -> str:
-        """Return the beginning of a message that says that the token may read no key with this prefix."""
-        which = f" that begin with {brief(prefix)}" if prefix else ""
-        return f"the token {self.name!r} may not read any keys{which}"
-
-    def listing_warning(self, prefix: str) -> str:
-        """Return the warning for a listing or a watch that can only be empty, or else an empty str."""
-        if self.visible(prefix):
-            return ""
-        return f"{self.reads_nothing(prefix)}, so listings and watches show none: give it that right"
 
     def covers(self, other: Access) -> bool:
         """Whether this token may do all that the other may."""
@@ -123,6 +115,8 @@ def _described(touch: Touch) -> str:
             return f"{name}: that needs the cluster's secret or a certificate"
         case "prefix":
             return f"{verb} all keys" + (f" that begin with {brief(name)}" if name else " of the dict")
+        case "listing":
+            return "read any keys" + (f" that begin with {brief(name)}" if name else "")
         case "entries":
             return f"{verb} the queue or stream {brief(name)}"
         case "lock":

@@ -38,7 +38,16 @@ def _writes_key(request: Any) -> list[Touch]:
 
 
 def _reads_key(request: Any) -> list[Touch]:
-    return [] if request.key is None else [key_touch(request.key, writes=False)]
+    return [key_touch(request.key, writes=False)]
+
+
+def _lists(request: Any) -> list[Touch]:
+    return [Touch("listing", request.prefix or "", writes=False)]
+
+
+def _lists_keys(request: Any) -> list[Touch]:
+    """Any token may list zero keys, because that is how `Client.is_current` makes a linearizable read."""
+    return [] if request.limit == 0 else _lists(request)
 
 
 def _writes_entries(request: Any) -> Iterable[Touch]:
@@ -73,10 +82,10 @@ TOUCHES: dict[type, Callable[[Any], Iterable[Touch]]] = {
     msg.SetManyRequest: _writes_entries,
     msg.CheckEntriesRequest: _writes_entries,
     msg.CheckAccessRequest: _writes_entries,
-    msg.WatchRequest: _reads_key,  # the changes under a prefix are filtered
-    msg.ListKeysRequest: _filtered,
-    msg.ListEntriesRequest: _filtered,
-    msg.ExportRequest: _filtered,
+    msg.WatchRequest: lambda request: _lists(request) if request.key is None else _reads_key(request),
+    msg.ListKeysRequest: _lists_keys,
+    msg.ListEntriesRequest: _lists,
+    msg.ExportRequest: _lists,
     msg.GetLocksRequest: _filtered,
     msg.ListQueuesRequest: _filtered,
     msg.BreakLockRequest: lambda request: [Touch("lock", request.name)],
