@@ -412,7 +412,7 @@ class Jobs:
     def clear(self, *, prefix: str) -> None:
         """Remove the keys that begin with a prefix."""
         store: Any = self._store
-        store.dict.sub(prefix).clear()
+        store.dict.sub(prefix, partial=True).clear()
 
     def paced(self, *, kind: str, per_second: float | None, seconds: float) -> dict[str, Any]:
         """Write, or read linearizably, from one thread."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
@@ -37,10 +36,7 @@ def usage(prefix: str, as_json: bool, node: str, timeout: float, protection: Pro
     """
     hint_at_prefix(prefix, shown(prefix.rstrip("*")) or "no prefix")
     with connect_without_copy(nodes_of(node), timeout, protection) as d:
-        with warnings.catch_warnings(record=True, action="always", category=UserWarning) as unreadable:
-            groups = d.usage(prefix)
-        for warning in unreadable:
-            click.echo(f"Warning: {printable(str(warning.message))}", err=True)
+        groups = d.usage(prefix)
         quotas = fullest_quotas(d, timeout)
         if d.status().leader is None:
             click.echo("Hint: this node has no leader now, so these sizes may be out of date", err=True)

@@ -66,13 +66,14 @@ class Watches:
         await catch_up(self._dict.aio)  # an attached process may have to wait for its copy of the dict
         caller = caller_of(request)
         prefix = parameters.get("prefix", "")
+        visible = caller.visible(prefix)
         watch = self._dict.aio.watch(prefix=prefix, after=after)
         if not self._streams.take(caller.token_id, MAX_WATCHES):
             watch.close()
             raise Problem(
                 "busy", f"{self._streams.total} clients watch this node, which is the limit: try another node"
             )
-        if caller.visible(prefix) != [prefix]:  # its token allows only some of these keys
+        if visible != [prefix]:  # its token allows only some of these keys
             limit_to(watch, caller.sees_key)
         return EventStream(self._events(watch, caller), partial(self._streams.give_back, caller.token_id))
 

@@ -524,8 +524,8 @@ def test_tokens_with_long_prefixes_edit_at_the_same_time(tmp_path):
     connect = partial(ReplicatedDict.connect, address, timeout=60)
     with (
         ReplicatedDict(tmp_path, address=address, secret="s" * 32, timeout=60) as node,
-        connect(token=node.create_token("shop", write=LONG + "shop")) as shop,
-        connect(token=node.create_token("mail", write=LONG + "mail")) as mail,
+        connect(token=node.create_token("shop", write=LONG + "shop", partial=True)) as shop,
+        connect(token=node.create_token("mail", write=LONG + "mail", partial=True)) as mail,
         shop.edit(LONG + "shop", []),
         mail.edit(LONG + "mail", [], timeout=10),
     ):

@@ -51,7 +51,7 @@ FAILURES = {
     "keys": lambda d: [] in d.keys(),  # noqa: SIM118
     "items": lambda d: ([], 1) in d.items(),
     "keys of a view": lambda d: [] in d.with_consistency(linearizable=True).keys(),  # noqa: SIM118
-    "typed increment": lambda d: d.sub("te", type=int).increment("xt"),
+    "typed increment": lambda d: d.sub("te", type=int, partial=True).increment("xt"),
     "typed write": lambda d: d.sub("users/", type=User).set("a", 1),
     "typed snapshot": lambda d: d.sub("users/", type=User).snapshot(),
     "typed watch": watch_typed,

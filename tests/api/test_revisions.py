@@ -240,7 +240,7 @@ def test_a_token_can_depend_on_the_ttl_of_a_leased_key(tmp_path, copy):
     [address] = free_addresses(1)
     with ReplicatedDict(tmp_path, address=address, options=QUICK, timeout=60) as node, node.lease(600) as lease:
         node.set("a/k", 1, lease=lease)
-        token = node.create_token("app", write=["a/", "result"])
+        token = node.create_token("app", write=["a/", "result"], partial=True)
         with ReplicatedDict.connect(address, token=token, copy=copy, timeout=60) as d:
             view = d.sub("a/")
             assert commits(d, view, TTL_READS[0], node.barrier)

@@ -66,7 +66,7 @@ def test_a_token_counts_only_what_it_may_read(tmp_path):
     """For a client with a token, `usage` counts only the keys that the token may read, even within a group."""
     with node_and_token(tmp_path) as (node, _):
         node.update({"users/ada/1": 0, "users/bob/1": 0, 7: 0})
-        token = node.create_token("ada", read=["users/a"])
+        token = node.create_token("ada", read=["users/a"], partial=True)
         with ReplicatedDict.connect(node.status().address, token=token, timeout=60) as d:
             assert key_counts(d.usage()) == [("users/", 1)]
             assert d.usage("users/") == node.usage("users/ada/")

@@ -41,7 +41,7 @@ ROUTES = {
     "/members": [("GET /members", 200)],
     "/locks": [("GET /locks", 200)],
     "/metrics": [("GET /metrics", 200)],
-    "/kv": [("GET /kv", 200), ("GET /kv?prefix=b/", 200)],
+    "/kv": [("GET /kv", 200), ("GET /kv?prefix=a", 200), ("GET /kv?prefix=b/", 403)],
     "/kv/{key}": [
         *((f"{method} /kv/flags/beta", 200) for method in ("GET", "HEAD")),
         *((f"{method} /kv/other/{key}", 403) for method in ("GET", "HEAD", "PUT") for key in ("key", "absent")),
@@ -56,7 +56,7 @@ ROUTES = {
         (f"POST /transaction {transaction('app/number')}", 200),
         ("DELETE /kv/app/first", 204),
     ],
-    "/watch": [("HEAD /watch", 200)],  # the streams have a test of their own
+    "/watch": [("HEAD /watch", 200), ("GET /watch?prefix=b/", 403)],  # the streams have a test of their own
     "/live": [("HEAD /live", 200)],
 }
 
@@ -118,7 +118,7 @@ def test_streams_show_only_what_may_be_read_and_end_with_their_token(both, monke
             stack.enter_context(EventSource(port, query, path=path, token=shown))
             for path, query, shown in [
                 ("/watch", f"?after={d.set('other/number', 2)}", token),
-                ("/watch", "?prefix=other/", token),
+                ("/watch", "?prefix=flags/idle/", token),
                 ("/live", "", token),
                 ("/live", "", OWN),
             ]
@@ -163,7 +163,7 @@ def test_a_sub_dict_is_checked_by_its_full_keys(d):
     prefix."""
     d.update({"site/app/key": 1, "site/other": 2, "app/key": 3})
     with client_of(d.sub("site/"), token=OWN) as client:
-        client.headers |= bearer(d.create_token("app", write=["site/app/", "other"]))
+        client.headers |= bearer(d.create_token("app", write=["site/app/", "other"], partial=True))
         assert client.get("/kv").json()["keys"] == ["app/key"]
         assert [client.get(f"/kv/{key}").status_code for key in ("app/key", "other")] == [200, 403]
 
@@ -204,7 +204,7 @@ def test_a_token_cannot_take_all_streams(d, path, monkeypatch):
     port's own, can still open one."""
     monkeypatch.setattr(watch_stream, "MAX_WATCHES", 4)
     monkeypatch.setattr(status_stream, "MAX_PAGES", 4)
-    tokens = [d.create_token("greedy")] * 3 + [d.create_token("other"), OWN]
+    tokens = [d.create_token("greedy", read="a/")] * 3 + [d.create_token("other", read="b/"), OWN]
     with serving(d, token=OWN) as (port, _), ExitStack() as stack:
         opened = [stack.enter_context(EventSource(port, path=path, token=token)) for token in tokens]
         assert [stream.status for stream in opened] == [200, 200, 503, 200, 200]

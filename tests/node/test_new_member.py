@@ -57,7 +57,7 @@ def feed(start, monkeypatch):
 
 def assert_refuses_snapshots(d, backup):
     """Check that snapshots, copies and backups of this dict fail, because it has not received the cluster's data."""
-    for call in (d.snapshot, d.copy, d.sub("f").snapshot, lambda: asyncio.run(d.aio.snapshot())):
+    for call in (d.snapshot, d.copy, d.sub("f", partial=True).snapshot, lambda: asyncio.run(d.aio.snapshot())):
         with pytest.raises(ReadTimeout, match="has not received the cluster's data"):
             call()
     with pytest.raises(ReplidictError, match=r"no backup was made.*has not received the cluster's data"):

@@ -79,7 +79,7 @@ def test_no_key_or_value_is_in_the_bytes(tmp_path, monkeypatch):
         monkeypatch.setattr(dialing, "dial", lambda to: dial((to[0], split_address(between[to[1]].address))))
         first, _ = (stack.enter_context(open_member(tmp_path, addresses, n, secret=SECRET, timeout=60)) for n in (0, 1))
         first["hidden key"] = "hidden value"
-        token = first.create_token("program", write=["hidden"])
+        token = first.create_token("program", write=["hidden"], partial=True)
         origin = node_of(first).origin  # the key that signs a token's refusal
 
         # Three more relays serve a program with the secret, one with the token, and the command.
@@ -100,7 +100,7 @@ def test_the_hash_of_the_origin_does_not_sign_a_refusal(tmp_path, monkeypatch):
     """
     monkeypatch.setattr(secrets, "DEFAULT_ENTROPY", 64)
     with open_member(tmp_path, free_addresses(1), 0, secret=SECRET, timeout=60) as d:
-        d.create_token("program", write=["key"])
+        d.create_token("program", write=["key"], partial=True)
         node = node_of(d)
         forged = hmac.digest(node.engine.lineage().origin, b"replidict token refusal ", "sha256")
         assert forged != token_refusal_mac(node.origin, b"")
