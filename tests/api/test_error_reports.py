@@ -54,7 +54,7 @@ FAILURES = {
     "unhashable key": lambda d: d.get([]),
     "items": lambda d: ([], 1) in d.items(),
     "keys of a view": lambda d: [] in d.with_consistency(linearizable=True).keys(),  # noqa: SIM118
-    "typed increment": lambda d: d.sub("te", type=int).increment("xt"),
+    "typed increment": lambda d: d.sub("te", type=int, partial=True).increment("xt"),
     "typed write": lambda d: d.sub("users/", type=User).set("a", 1),
     "typed snapshot": lambda d: d.sub("users/", type=User).snapshot(),
     "typed watch": watch_typed,
