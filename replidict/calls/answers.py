@@ -84,7 +84,7 @@ def row_of(machine: StateMachine, item: Item, values: bool = True, job: JobRecor
     if (expiring := leases.expiring.get(item.position)) is None:
         return Row(item.key, value, item.revision, item.position, None, None, job)
     deadline = leases.deadline(item.position)
-    lease = expiring.lease
+    lease = None if expiring.lease is None else 0  # the holder of a token must not learn its number
     own_deadline = None if lease is None else leases.expiry(item.position)[0]
     return Row(item.key, value, item.revision, item.position, deadline, lease, job, expiring.wall_ms, own_deadline)
 

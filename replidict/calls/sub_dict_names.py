@@ -1,4 +1,4 @@
-"""The names of a sub-dict's locks, semaphores and leaders.
+"""The names of a sub-dict's locks, semaphores, leaders and access tokens.
 
 They have the sub-dict's prefix, as its keys do. Before feature level 8, all sub-dicts shared the names of their dict. A
 cluster below that level may still have programs that use them so, and no lock with an added prefix is granted there.
@@ -7,24 +7,27 @@ cluster below that level may still have programs that use them so, and no lock w
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import TypeVar
 
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.locks import PREFIX_LEVEL
-from replidict.status import LockInfo
+from replidict.status import LockInfo, TokenInfo
+
+Named = TypeVar("Named", LockInfo, TokenInfo)
 
 
 def added_prefix(prefix: str, name: str) -> str:
-    """Return what a sub-dict puts before a lock's name. That is nothing if the name already begins with the prefix,
-    which is how a program with an access token writes it."""
+    """Return what a sub-dict puts before a name. That is nothing if the name already begins with the prefix, which is
+    how a program with an access token writes those of its locks."""
     return "" if name.startswith(prefix) else prefix
 
 
 def shares_names(copy: DictCopy) -> bool:
-    """Whether the sub-dicts still share their locks, according to this copy."""
+    """Whether the sub-dicts still share their names, according to this copy."""
     return copy.feature_level.current < PREFIX_LEVEL
 
 
-def as_listed(prefix: str, info: LockInfo) -> LockInfo:
-    """Remove a sub-dict's prefix from the name of a lock, unless the rest would name another lock, or none."""
+def as_listed(prefix: str, info: Named) -> Named:
+    """Remove a sub-dict's prefix from a name, unless the rest would name something else, or nothing."""
     rest = info.name.removeprefix(prefix)
     return replace(info, name=rest) if rest and added_prefix(prefix, rest) else info

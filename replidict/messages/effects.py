@@ -30,7 +30,7 @@ class Row(SentItem, frozen=True, gc=False, array_like=True, tag=1):
     deadline: int | None = None
     """When the key expires, on the cluster's clock, or None."""
     lease: int | None = None
-    """The lease with which the key expires. In an answer, `deadline` accounts for that, too."""
+    """The lease with which the key expires. In an answer, it is 0 for any lease, and `deadline` accounts for that."""
     job: JobRecord | None = None
     """The job that the key belongs to, if that was asked for."""
     wall_ms: int = 0

@@ -182,3 +182,29 @@ def test_a_candidate_that_waits_for_the_level_can_be_stopped(tmp_path, caplog):
         candidate.stop()
         assert "stopped" in repr(candidate)
         asyncio.run(stop_waiting_task(d.aio.sub("a/")))
+
+
+def test_a_token_that_a_sub_dict_created_below_level_8_stays_its_own(tmp_path):
+    """Such a token has no prefix in its name. Its sub-dict can still list, change and revoke it, and no other can."""
+    with ReplicatedDict(tmp_path, options=Options(max_feature_level=7)) as d:
+        d.sub("a/").create_token("ci", write="")
+    with ReplicatedDict(tmp_path) as d:
+        wait_until(lambda: d.status().feature_level >= 8, "the level has risen")
+        a, b = d.sub("a/"), d.sub("b/")
+        with pytest.raises(ValueError, match="already a token named 'ci'"):
+            a.create_token("ci", write="")
+        for change in (b.revoke_token, lambda name: b.update_token(name, write="")):
+            with pytest.raises(ValueError, match="'ci' has rights outside the sub-dict 'b/'"):
+                change("ci")
+        b.create_token("ci", write="")
+        a.update_token("ci", write="builds/")
+        assert [(each.name, each.write) for each in d.tokens()] == [("b/ci", ("b/",)), ("ci", ("a/builds/",))]
+        assert a.revoke_token("ci") and [each.name for each in d.tokens()] == ["b/ci"]
+
+
+def test_revoking_a_sub_dicts_token_without_its_prefix_is_refused(d):
+    """The whole dict used to know the token by that name. Returning False would leave it valid unnoticed."""
+    d.sub("a/").create_token("ci", write="")
+    with pytest.raises(ValueError, match="write 'a/ci'"):
+        d.revoke_token("ci")
+    assert d.revoke_token("a/ci") and not d.revoke_token("ci")

@@ -106,7 +106,8 @@ NAMING = {
     "ReplicatedDict.delete_many": (WRITES, lambda d, k: d.delete_many([k])),
     "ReplicatedDict.clear": (WRITES, lambda d, k: d.sub(k, partial=True).clear()),
     "ReplicatedDict.revert": (
-        WRITES, lambda d, k: d.sub(k + "/old", partial=True).revert(past_with(k + "/old"), other_cluster=True)
+        WRITES,
+        lambda d, k: d.sub(k + "/old", partial=True).revert(past_with(k + "/old"), other_cluster=True),
     ),
     "ReplicatedDict.lease": (WRITES, with_lease),
     "ReplicatedDict.register": (WRITES, lambda d, k: inside(d.register(k, 2), lambda entry: entry.update(3))),

@@ -98,6 +98,9 @@ def test_other_locks_and_queues_are_hidden_and_so_are_the_numbers_of_leases(d):
 
     d.queue("c/jobs/").put(1)
     d.queue("b/c/jobs/").put(1)
+    with d.register("c/service", 1):
+        for query in (q.Find([encode_key("c/service")]), q.Pairs(b"c/s")):
+            assert [row.lease for row in ask(query).rows] == [0]
     with d.lock("b/lock"), d.lock("c/lock"), d.queue("c/jobs/").get(timeout=60):
         for query in (q.Holders(None), q.Holders("c/lock")):
             assert [(name, each.request, each.lease) for name, each, _ in ask(query).holders] == [("c/lock", 0, 0)]
