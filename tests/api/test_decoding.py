@@ -105,13 +105,13 @@ def test_running_out_of_memory_is_no_fault_of_the_value(d: Dict, codec: Picky) -
 
 
 def test_the_rest_can_be_read(d: Dict) -> None:
-    """If one value can't be decoded, iteration, `in`, `len` and the other values still work, and `repr` raises
+    """If one value can't be decoded, iteration, `in`, `len` and the other values still work, and `str` raises
     nothing."""
     assert (d["first"], d["last"]) == (1, 3) and list(d) == ["first", "k", "last"] and len(d) == 3 and "k" in d
     printable = [d.items(), d.values()]
     if copy_of(d).copies(""):  # only a dict with a full copy shows its values
         printable.append(d)
-    for shown in map(repr, printable):
+    for shown in map(str, printable):
         assert "can't be decoded" in shown and "3" in shown
 
 

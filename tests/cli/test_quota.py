@@ -58,7 +58,7 @@ def test_mistakes_are_refused(node):
         ("c/", "1.5", "add a unit"),
         ("c/", "512", "512B"),
         ("c/", "200B", "large enough for a key"),
-        ("c/*", "1g", "give c/"),
+        ("c/*", "1g", "write 'c/'"),
         ("", "1", "any"),
     ]:
         done = run(node, "quota", "set", prefix, size, "--evict")

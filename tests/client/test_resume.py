@@ -150,7 +150,7 @@ def test_only_what_is_given_changes(node, connect):
         return run(node, "token", "update", *arguments, REPLIDICT_SECRET=SECRET)
 
     node.update_token("shop", ttl=3600)
-    node.sub("team/").update_token("shop", read="flags/")
+    node.update_token("shop", read="team/flags/")
     [info] = node.tokens()
     assert (info.read, info.write, info.ttl > 3000) == (("team/flags/",), ("shop/",), True)
     assert "a/ b/" in update("shop", "--write", "a/", "--write", "b/", "--unset", "ttl", "--unset", "read").stdout

@@ -142,7 +142,7 @@ class EffectFeeds:
             feed.begin_again()
 
     def _find_transact_locks(self) -> None:
-        self._note_transact_locks(self.node.sub_dict_names)
+        self._note_transact_locks(self.node.lock_names)
 
     def _note_transact_locks(self, names: Iterable[str]) -> None:
         self.transact_locks = [name for name in names if len(name) <= 2 * LOCK_KEY_MAX][-TRANSACT_LOCKS_MAX:]
