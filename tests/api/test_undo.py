@@ -1,6 +1,7 @@
 """`revert` with `until` undoes only what changed between two states."""
 
 import asyncio
+import shutil
 import time
 from dataclasses import replace
 from random import Random
@@ -16,7 +17,7 @@ from replidict.api.internals import core_of
 from replidict.fsm.values.codec import decode_key
 from replidict.runtime.progress import no_progress
 from tests.support import tiers
-from tests.support.clusters import MAIN_KINDS, QUICK, alone, wait_until
+from tests.support.clusters import MAIN_KINDS, QUICK, alone, free_addresses, wait_until
 
 
 @pytest.fixture
@@ -87,6 +88,129 @@ def test_a_key_that_has_changed_again_is_never_overwritten(d, now, change, skip_
         with pytest.raises(ValueError, match=r"1 key has changed again since revision 2: 'k'\. .* skip_changed=True"):
             undo()
         assert d.snapshot() == seen[0]
+
+
+def revoke(d, key):
+    """Create a key, and delete it again."""
+    d[key] = "granted"
+    del d[key]
+
+
+FORGETFUL = replace(QUICK, history_entries=5)
+
+
+def outrun_watches(d):
+    """Write more than a `FORGETFUL` node keeps in memory."""
+    for number in range(10):
+        d["busy"] = number
+
+
+@pytest.mark.parametrize("kind", MAIN_KINDS)
+@pytest.mark.parametrize("options", [QUICK, FORGETFUL], ids=["watch", "archive"])
+def test_a_key_that_was_deleted_again_stays_deleted(tmp_path, now, kind, options):
+    """It may have been created by a program or by an earlier undo, and after the states were read."""
+    with alone(tmp_path / "d", kind, options=options, timeout=60.0) as d:
+        keys = d.sub("keys/")
+        keys.update(revoked=1, restored=1)
+        keys.clear()
+        past, until = now(1), now(2)
+        revoke(keys, "revoked")
+        outrun_watches(d)
+        with pytest.raises(ValueError, match=r"^1 key has changed again since revision 2: 'keys/revoked'"):
+            keys.revert(past, until=until)
+        assert keys.revert(past, until=until, skip_changed=True) == (1, 0, 0)
+        del keys["restored"]
+        outrun_watches(d)
+        assert keys.revert(past, until=until, skip_changed=True).skipped == 2 and not keys
+
+
+@pytest.mark.parametrize("kind", MAIN_KINDS)
+def test_a_key_that_is_deleted_again_during_the_call_stays_deleted(tmp_path, now, kind):
+    """The undo looks for such writes before each of its commands."""
+    with alone(tmp_path / "d", kind, options=QUICK, timeout=60.0) as d:
+        d.update(revoked=1, other=1)
+        d.clear()
+        result = undo_disturbed(d, now(1), now(2), lambda: revoke(d, "revoked"), skip_changed=True)
+        assert result.skipped == 1 and d == {"other": 1}
+
+
+def test_an_undo_warns_if_it_cannot_follow_the_writes_during_the_call(tmp_path, now, caplog):
+    """It goes on, or it could never finish on such a cluster."""
+    with ReplicatedDict(tmp_path / "d", options=FORGETFUL) as d:
+        d["k"] = 1
+        d.clear()
+        assert undo_disturbed(d, now(1), now(2), lambda: outrun_watches(d)) == (1, 0, 0)
+        wait_until(lambda: "can't follow the writes after revision 2" in caplog.text, "the warning is logged")
+
+
+@pytest.mark.parametrize(("kind", "options"), [("own", FORGETFUL), ("attached", FORGETFUL), ("connected-none", QUICK)])
+def test_the_node_knows_what_the_archive_lacks(tmp_path, kind, options):
+    """The writes after the end of the archive come from the node's directory, or from its memory."""
+    with alone(tmp_path / "d", kind, options=options, timeout=60.0) as d:
+        d.update(revoked=1, other=1)
+        d.backup(tmp_path / "past")
+        d.clear()
+        d.backup(tmp_path / "until")
+        revoke(d, "revoked")
+        outrun_watches(d)
+        result = d.revert(Archive(tmp_path / "past").at(), until=Archive(tmp_path / "until").at(), skip_changed=True)
+        assert result.skipped == 1 and d == {"other": 1, "busy": 9}
+
+
+@pytest.mark.slow
+def test_an_undo_waits_for_an_archive_that_lags(tmp_path):
+    """A client with a full copy has only the changes since it has connected."""
+    [address] = free_addresses(1)
+    archive = Archive(tmp_path / "archive")
+    options = replace(QUICK, archive_interval=2)
+    with ReplicatedDict(tmp_path / "d", address=address, archive=tmp_path / "archive", options=options) as node:
+        node.update(revoked=1, other=1)
+        node.clear()
+        wait_until(lambda: node.status().archive_lag == 0, "the mistake is uploaded")
+        past, until = archive.at(1), archive.at(2)
+        revoke(node, "revoked")
+        with ReplicatedDict.connect(address, timeout=60) as d:
+            assert d.revert(past, until=until, skip_changed=True).skipped == 1 and d == {"other": 1}
+
+
+@pytest.mark.parametrize("is_archive_gone", [False, True])
+def test_keys_whose_history_is_unknown_are_not_brought_back(tmp_path, now, is_archive_gone):
+    """Nobody can tell whether they were revoked. The other keys can still be undone."""
+    with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+        d.update(gone=1, broken=1)
+        with d.transaction() as t:
+            del t["gone"]
+            t["broken"] = 2
+        past, until = now(1), now(2)
+        d["later"] = 1
+        d.backup(tmp_path / "backup")
+    shutil.rmtree(tmp_path / "d")
+    path = tmp_path / ("elsewhere" if is_archive_gone else "d")
+    ReplicatedDict.restore(tmp_path / "backup", path)
+    with ReplicatedDict(path, options=QUICK) as d:
+        with pytest.raises(ValueError, match=r"^1 key may have .*: 'gone'\. .* after revision 2, .* skip_changed=True"):
+            d.revert(past, until=until)
+        result = d.revert(past, until=until, skip_changed=True)
+        assert result.skipped == 1 and d == {"broken": 1, "later": 1}
+
+
+def test_another_cluster_gets_the_deleted_keys(d, now, tmp_path):
+    """Its revisions have nothing to do with those of the archive, so there is no history to check."""
+    d["k"] = 1
+    d.clear()
+    with ReplicatedDict(tmp_path / "other", options=FORGETFUL) as other:
+        outrun_watches(other)
+        assert other.revert(now(1), until=now(2), other_cluster=True) == (1, 0, 0)
+
+
+def test_a_key_that_expired_before_the_later_state_was_not_written_again(d, now):
+    """The mistake has given it a short ttl."""
+    d["k"] = 1
+    d.set("k", 2, ttl=0.001)
+    wait_until(lambda: now().revision == 3, "the key is removed")
+    until = now()
+    d["later"] = 1
+    assert d.revert(now(1), until=until) == (1, 0, 0) and d["k"] == 1
 
 
 def test_an_undo_works_below_feature_level_8(tmp_path, now):
@@ -191,19 +315,21 @@ class Model:
         self.d = d
         self.random = Random(seed)
         self.keys = {}
+        self.written = set()  # the keys that were written since the last mark
         self.steps = 0
 
     def change(self, most):
         for _ in range(self.random.randint(0, most)):
             self.steps += 1
-            step = self.random.choice([self.set, self.set, self.delete, self.expire, self.transact, self.let_expire])
-            step(self.random.choice(self.KEYS))
+            steps = [self.set, self.set, self.delete, self.expire, self.transact, self.let_expire, self.revoke]
+            self.random.choice(steps)(self.random.choice(self.KEYS))
 
     def random_ttl(self):
         """No two steps choose the same ttl, and none ends during the test."""
         return self.random.choice([None, None, 10_000 * self.steps])
 
     def set(self, key, target=None):
+        self.written.add(key)
         self.keys[key] = stored = Stored(self.random.randrange(2), self.random_ttl(), self.steps)
         (self.d if target is None else target).set(key, stored.value, ttl=stored.ttl)
 
@@ -216,7 +342,12 @@ class Model:
             self.keys[key] = self.keys[key]._replace(ttl=self.random_ttl())
             self.d.expire(key, self.keys[key].ttl)
 
+    def revoke(self, key):
+        self.set(key)
+        self.delete(key)
+
     def let_expire(self, key):
+        self.written.add(key)
         self.keys.pop(key, None)
         revision = self.d.set(key, 0, ttl=0.001)
         wait_until(lambda: self.d.revision > revision, "the key has expired")
@@ -231,6 +362,7 @@ class Model:
         revision = self.d.revision
         self.d["mark"] = None
         del self.d["mark"]
+        self.written.clear()
         return revision, self.keys.copy()
 
     def assert_matches(self):
@@ -259,10 +391,11 @@ def test_an_undo_does_what_a_plain_model_does(d, now, monkeypatch, seed):
     def still_to_undo():
         """Return the keys that an undo should write, and those that it should skip."""
         wrong = {key for key in mistaken if visible(model.keys.get(key)) != visible(before.get(key))}
-        changed_again = {key for key in wrong if model.keys.get(key) != after.get(key)}
+        changed_again = {key for key in wrong if key in model.written or model.keys.get(key) != after.get(key)}
         return wrong - changed_again, changed_again
 
     def put_back(keys):
+        model.written.update(keys)
         for key in keys:
             model.keys.pop(key, None)
             if key in before:
@@ -284,6 +417,7 @@ def test_an_undo_does_what_a_plain_model_does(d, now, monkeypatch, seed):
             core.run(plan.write, 60, Mock(side_effect=Interrupted))
         put_back([decode_key(plan.differences[0].key)])
         model.assert_matches()
+        model.change(2)
 
     # The second one does the rest, except for the keys that others change while it runs.
     planned, changed_again = still_to_undo()

@@ -365,6 +365,18 @@ def test_an_undo_shows_what_it_will_write_and_skip(overwritten):
 
 
 @pytest.mark.slow
+def test_repeating_an_undo_brings_back_no_revoked_key(overwritten):
+    """The node has been restarted since, so only its directory knows of the revocation."""
+    undo = ("revert", overwritten, "--at", 1, "--until", 3)
+    assert run(*undo).exit_code == 0
+    with ReplicatedDict(overwritten, options=QUICK) as d:
+        del d["gone"]
+    refused = run(*undo)
+    assert refused.exit_code == 1 and "1 key has changed again since revision 3: 'gone'" in refused.stderr
+    assert "gone" not in Archive(overwritten).at()
+
+
+@pytest.mark.slow
 def test_one_command_undoes_a_mistake_while_others_write(tmp_path):
     """In a cluster of three processes, a script deletes a tenth of the keys. They come back, and every write to the
     same prefix that was made after the mistake stays, also during the command."""
