@@ -734,6 +734,7 @@ def operations_of(
     node: Any = SimpleNamespace(consensus=SimpleNamespace(clock=clock), clock=clock, **{"machine": None} | attributes)
     node.prefixes = None
     node.stale_reads = None
+    node.has_registered = False
     node.access = None
     node.copies = lambda key: True
     node.proposals = SimpleNamespace(has_token=False)

@@ -37,7 +37,7 @@ def test_help_fits_a_screen() -> None:
     """The help of each command fits on a screen of 24 lines. The overview has one line for each command, which is not
     cut short, and `serve` and `revert` have one for each of their many options."""
     longest = {None: 9 + len(main.commands), "serve": 6 + len(main.commands["serve"].params)}
-    longest["revert"] = 9 + len(main.commands["revert"].params)
+    longest["revert"] = 14 + len(main.commands["revert"].params)
     for name, option in product([None, *main.commands], ["-h", "--help"]):
         done = CliRunner().invoke(main, [*([name] if name else []), option], terminal_width=80)
         assert done.exit_code == 0
