@@ -11,9 +11,18 @@ from enum import Enum
 from typing import Any
 
 from replidict.api.core import DictCore, Unpicklable
-from replidict.api.locks import Held, NamesStillShared, acquire, is_held, lock_spec, names_still_shared, release
+from replidict.api.locks import (
+    Held,
+    NamesStillShared,
+    acquire,
+    await_own_names,
+    is_held,
+    keeps_names_shared,
+    lock_spec,
+    names_still_shared,
+    release,
+)
 from replidict.calls.arguments import check_has_run, check_iterates_nothing
-from replidict.calls.sub_dict_names import shares_names
 from replidict.errors import ClosedError, ReplidictError
 from replidict.local_copy.locks import PREFIX_LEVEL, LockSpec
 from replidict.local_copy.waiting import CTRL_C_GRACE, LEADER_POLL, Steps, ThreadWaiter, Waiter, run, while_led
@@ -29,9 +38,6 @@ the backoff times a random factor between 1 and 2."""
 
 LONGEST_PAUSE = 30.0
 """The longest backoff, in seconds."""
-
-LEVEL_POLL = 0.1
-"""How often a sub-dict's candidate looks whether the feature level allows its lock, in seconds."""
 
 
 class WorkResult(Enum):
@@ -63,9 +69,8 @@ def failure_of(error: BaseException) -> Exception:
 def candidate_spec(core: DictCore[Any, Any], name: str, ttl: Seconds, info: str) -> LockSpec:
     """Validate the arguments of `run_as_leader`. Refuses a candidate whose own program keeps it from ever leading."""
     spec = lock_spec(name, ttl, shared=False, info=info, prefix=core.keyspace.prefix)
-    max_level = core.options.max_feature_level or PREFIX_LEVEL
-    if spec.added_prefix and max_level < PREFIX_LEVEL and shares_names(core.copy):
-        why = f"that needs feature level {PREFIX_LEVEL}, and this dict has max_feature_level={max_level}"
+    if spec.added_prefix and keeps_names_shared(core):
+        why = f"that needs feature level {PREFIX_LEVEL}, and this dict has a lower max_feature_level"
         raise names_still_shared(spec.name, spec.added_prefix, why)
     return spec
 
@@ -82,16 +87,14 @@ def stand(
     During an upgrade, a sub-dict's candidate waits for the feature level. If it gave up, nobody would lead once the
     last old program is gone. Meanwhile, `note_error` is told why it waits.
     """
-    copy = waiter.copy
     try:
         return (yield from acquire(waiter, core, spec, seconds=None))
     except NamesStillShared as error:
         note_error(error)
         logger.warning("run_as_leader(%r) waits, because %s", spec.name, error)
-    while shares_names(copy) and copy.failure is None:
-        if is_stopping():
-            return None
-        yield LEVEL_POLL
+    yield from await_own_names(waiter.copy, is_stopping)
+    if is_stopping():
+        return None
     note_error(None)
     return (yield from acquire(waiter, core, spec, seconds=None))
 

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import queue
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from replidict import DictFull, LockLost, NotCommitted, Options, ReplicatedDict
+from replidict import AccessDenied, DictFull, LockLost, NotCommitted, Options, ReplicatedDict
+from replidict.node import feature_level
 from replidict.testing import steal_lock
 from tests.support.aio import done, inside, until
 from tests.support.clusters import QUICK, alone, free_addresses, wait_until
+from tests.support.wire import SECRET
 
 
 async def keys(a, b):
@@ -208,3 +211,42 @@ def test_revoking_a_sub_dicts_token_without_its_prefix_is_refused(d):
     with pytest.raises(ValueError, match="write 'a/ci'"):
         d.revoke_token("ci")
     assert d.revoke_token("a/ci") and not d.revoke_token("ci")
+
+
+def test_a_name_that_two_tokens_of_a_sub_dict_have_is_refused(d):
+    """The whole dict may have given a sub-dict a token with the name of one of its own. Neither is changed by guess."""
+    tenant = d.sub("a/")
+    tenant.create_token("ci", write="")
+    d.create_token("ci", read="a/")
+    assert [each.name for each in tenant.tokens()] == ["a/ci", "ci"]
+    for change in (tenant.revoke_token, lambda name: tenant.update_token(name, ttl=60)):
+        with pytest.raises(ValueError, match="has the tokens 'a/ci' and 'ci'"):
+            change("ci")
+    assert tenant.revoke_token("a/ci") and tenant.revoke_token("ci")
+
+
+def test_the_locks_of_a_sub_dict_that_a_token_may_not_read_are_refused(tmp_path):
+    """Like its keys, they don't look empty."""
+    address = free_addresses(1)[0]
+    with (
+        ReplicatedDict(tmp_path, address=address, secret=SECRET) as d,
+        ReplicatedDict.connect(address, token=d.create_token("a", write="a/"), timeout=60) as program,
+    ):
+        assert program.sub("a/").locks() == ()
+        with pytest.raises(AccessDenied):
+            program.sub("b/").locks()
+
+
+def test_the_first_lock_after_an_upgrade_waits_for_the_level(tmp_path, monkeypatch, caplog):
+    """A node holds the level back after each start. A program that takes a lock at once still starts, instead of
+    failing and beginning that wait again."""
+    monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
+    address = free_addresses(1)[0]
+    with ReplicatedDict(tmp_path, address=address, options=Options(max_feature_level=7)) as d:
+        d["k"] = 1
+    with ReplicatedDict(tmp_path, address=address) as d, ThreadPoolExecutor(1) as thread:
+        lock = d.sub("a/").lock("x")
+        acquiring = thread.submit(lock.acquire, blocking=False)
+        wait_until(lambda: "the lock 'a/x' waits" in caplog.text or acquiring.done(), "it waits")
+        monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 0.0)
+        assert acquiring.result() and d.status().feature_level >= 8

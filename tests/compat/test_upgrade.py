@@ -246,10 +246,11 @@ def old_program(*arguments: object, release: str = PREVIOUS) -> Iterator[Callabl
     assert process.returncode == 0
 
 
-def test_programs_of_both_releases_never_hold_the_same_lock(make: Nodes) -> None:
+def test_programs_of_both_releases_never_hold_the_same_lock(make: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """`sub("a/").lock("x")` is another lock in 1.3.3 than here. So at level 7 it is refused, and a candidate waits. The
     level rises only when the old program's lock has ended, even if that program has lost its connection."""
     make.secret = SECRET
+    monkeypatch.setattr("replidict.api.locks.LEVEL_WAIT", 0.1)
     [address] = own_addresses(1)
     node = make.new(None, address)
     node.use_options(max_feature_level=7)
@@ -274,7 +275,7 @@ def test_programs_of_both_releases_never_hold_the_same_lock(make: Nodes) -> None
                 node.close()
                 node.use_options(max_feature_level=None)
                 start_all([node])
-                wait_until(lambda: "each lock has been renewed" in str(node.status()["level_waits_for"]), "it waits")
+                wait_until(lambda: "has been renewed" in str(node.status()["level_waits_for"]), "it waits")
                 assert not leads.is_set()
             finally:
                 os.kill(pid, signal.SIGCONT)
