@@ -18,7 +18,6 @@ import msgspec
 from replidict.cli.connecting import connect_without_copy
 from replidict.cli.formats.detection import FORMATS, Reading, read_entries
 from replidict.cli.formats.input_limits import check_size, encode_within, long_ints, longest_entry
-from replidict.cli.formats.json_files import duplicate_key
 from replidict.cli.formats.source import FileEntry, InvalidFile, read_chunks
 from replidict.cli.formats.sqlite_tables import is_database, open_table
 from replidict.cli.literals import utf8
@@ -107,7 +106,9 @@ class Checked:
         ):
             canonical = canonical_key(key)
             if canonical in first_lines:
-                raise duplicate_key(decode(key), line, first_lines[canonical])
+                first = first_lines[canonical]
+                where = "" if first is None else f", first used on line {first:,}"
+                raise InvalidFile(f"duplicate key {brief(decode(key))}{where}", line)
             first_lines[canonical] = line
 
     def has_key_under(self, prefix: str) -> bool:
@@ -208,8 +209,8 @@ def import_file(
     if table is not None and file == "-":
         raise click.UsageError("--table can't read standard input: give the database's file")
     is_table = table is not None or (file != "-" and is_database(Path(file)))
-    if is_table and (file_format or encoding):
-        raise click.UsageError("--format and --encoding are for text files, not for SQLite: leave them out")
+    if is_table and (file_format or encoding or leased):
+        raise click.UsageError("--format, --encoding and --leased are for text files, not for SQLite: leave them out")
     connect = connector(node, timeout, protection)
     with connect() as client:
         limits = client.request(msg.GetLimitsRequest)
@@ -217,8 +218,6 @@ def import_file(
         try:
             if is_table:
                 with open_table(Path(file), table, key) as source, long_ints():
-                    if source.advice:
-                        hint(f"{source.advice}. Here, its rows are imported as they are")
                     _check(checked.add(source.entries(text_keys=bool(prefix)), prefix, limits), source.done)
             else:
                 with click.open_file(file, "rb") as stream, long_ints():
@@ -241,9 +240,10 @@ def import_file(
             if checked.expired:
                 hint(
                     f"{counted(checked.expired, 'key has', 'keys have')} expired since the export. To import such "
-                    "keys with the ttl that they had then, repeat this with --no-count-downtime"
+                    "keys with the ttl that they had then, repeat this with --no-count-downtime. An entry with "
+                    "expires_at_ms still ends at that time"
                 )
-            result: dict[str, object] = {"keys": checked.count, "revision": revision}
+            result: dict[str, object] = {"keys": checked.count, "expired": checked.expired, "revision": revision}
             print_result(as_json, result, f"{name}: {counted(checked.count, 'key')}, revision {revision}")
 
 

@@ -134,9 +134,9 @@ EXPORT = '{"replidict_export": 1}\n{"key": "a", "value": 1}\n%s\n{"replidict_exp
         (pickle.dumps({"a": 1}), "the file is binary"),
         ('{"a": 1,\n "b": {"c": 1,\n "c": 2}}', "^the key 'c' occurs twice in one object"),
         ('{"a": 1}\n{"b": 1}\n{"a": 2}', "line 3: duplicate key 'a', first used on line 1$"),
-        ('{"id": 1}\n{"a": 1, "id": 2}', "line 2: duplicate key 'id', first used on line 1. If .* pass --key FIELD"),
+        ('{"id": 1}\n{"a": 1, "id": 2}', "line 2: duplicate key 'id', first used on line 1$"),
         ('{"a": 1,\n "b": 1e999}', "^'1e999' is too large for a float"),
-        ('{"a": 1}\n{"b": 1e999}', "line 2: '1e999' is too large for a float"),
+        ('{"a": 1}\n{"b": 1e999}', "'1e999' is too large for a float.* begins on line 2"),
         ('{"a": 9007199254740993.0}', "'9007199254740993.0' can't be stored exactly as a float"),
         ('{"a": 1e-400}', "'1e-400' can't be stored exactly as a float"),
         ('{"a": 1,\n "b": [2,]}', "line 2: .* no comma before a closing bracket"),
@@ -145,8 +145,7 @@ EXPORT = '{"replidict_export": 1}\n{"key": "a", "value": 1}\n%s\n{"replidict_exp
         ('{"a": ' + "[" * 100_000, "it is nested too deeply"),
         ('{"a": ' + "[" * 99 + "]" * 99 + "}", "line 1: 'a': can't store the part at .*: it is nested more than"),
         ("a: 1\nb: 2", "line 1: it is not valid JSON.* pass --format"),
-        ('[{"a": 1}]', "it is a JSON list.* pass --key FIELD$"),
-        ('[{"key": "a", "value": "aGk="}]', "it is a JSON list.* pass --key FIELD.* pass --format consul instead$"),
+        ('[{"a": 1}]', "is not a JSON object.* pass --key FIELD$"),
         ('\n// settings\n{"a": 1}', "line 2: .*'// settings'. JSON has no comments"),
         ('{"a": "' + "x" * 20_000 + '"}', "line 1: 'a': the value has 20,003 bytes, and the node takes 10,000"),
         (EXPORT % '{"key": "a", "value": 2}', "line 3: duplicate key 'a', first used on line 2"),
@@ -155,7 +154,7 @@ EXPORT = '{"replidict_export": 1}\n{"key": "a", "value": 1}\n%s\n{"replidict_exp
             "line 4: duplicate key 1.0, first used on line 3",
         ),
         (EXPORT % "[0]", "line 3: it is not a JSON object: '\\[0\\]'"),
-        ("\n".join(sorted((EXPORT % '{"key": "b", "value": 1}').splitlines())), "line 3: .* in another order"),
+        ("\n".join(sorted((EXPORT % '{"key": "b", "value": 1}').splitlines())), "line 3: this export was sorted"),
         (EXPORT % '{"key": "b"}', "line 3: an entry must have a key and a value"),
         (EXPORT % '{"key": "b", "value": 1, "ttl": 0}', "line 3: ttl must be a number of seconds above 0"),
         (EXPORT % '{"key": "b", "value": 1, "ttl": 1, "exported_at": NaN}', "line 3: exported_at must be a Unix time"),
@@ -165,12 +164,9 @@ EXPORT = '{"replidict_export": 1}\n{"key": "a", "value": 1}\n%s\n{"replidict_exp
         (EXPORT % '{"key": "b", "value": {"$colour": "red"}}', "line 3: unknown type \\$colour"),
         (EXPORT % '{"key": [1], "value": 2}', "line 3: .*a key can't hold a list"),
         (EXPORT % '{"key": "b', "line 3: it is not valid JSON. Unterminated string"),
-        (EXPORT.replace(": ", ":\n") % "", "line 1: each entry of an export needs a line of its own"),
-        ((EXPORT % "").replace('t": 1', 't": 2'), "line 1: a later release wrote this export"),
-        (
-            '{"key": 1, "value": 2}\n{"key": 2, "value": 3}',
-            "line 2: .* put the line {.replidict_export.: 1} before them",
-        ),
+        (EXPORT.replace(": ", ":\n") % "", "line 1: this export was sorted or reformatted"),
+        ((EXPORT % "").replace('t": 1', 't": 2'), "line 1: .* or a later release wrote it"),
+        ('{"key": 1, "value": 2}\n{"key": 2, "value": 3}', "line 2: duplicate key 'key'"),
         (EXPORT.partition("%")[0], "line 2: the end of the export is missing"),
         (EXPORT.partition("%")[0] + EXPORT % "", "line 3: the end of the export before this line is missing"),
         (json.dumps(BEGIN) + "\n" + EXPORT % "", "line 2: the end of the export before this line is missing"),
@@ -289,7 +285,7 @@ DOTENV_VALUES = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("name", [".env", "conf/app.env", ".env.local", "PROD.ENV"])
+@pytest.mark.parametrize("name", [".env", "conf/app.env", ".env.local", "app.env.local", "PROD.ENV"])
 def test_a_dotenv_file(name):
     """`import` reads each value of a .env file as the same string that python-dotenv reads, whatever the file's
     encoding and line endings."""
@@ -333,13 +329,14 @@ def test_an_invalid_dotenv_file(text, why):
     ("name", "text", "why"),
     [
         ("app.ini", "[app]\nversion = 2.10\n", "not valid JSON.* pass --format"),
+        ("app.env.ini", "a = 1 ; a comment\n", "not valid JSON.* pass --format"),
         ("app.properties", "app.port=25\n", "not valid JSON.* pass --format"),
         ("app.yaml", "name: shop\n", "not valid JSON.* or convert it"),
         ("-", "PORT = 25\n", "not valid JSON.* pass --format csv, toml or env"),
         ("-", "key,value\na,1\n", "not valid JSON.* pass --format csv"),
         ("shop.csv", "key,value\na,1\n", "a table needs --key"),
-        ("admins.json", '["alice"]\n', "it is a JSON list"),
-        ("-", '[["alice"]]', "it is a JSON list"),
+        ("admins.json", '["alice"]\n', "is not a JSON object"),
+        ("-", '[["alice"]]', "is not a JSON object"),
         ("-", '["alice", "bob"', "the JSON is cut off"),
         ("app.json", '```json\n{"a": 1}\n```\n', "line 1: it is not valid JSON.* no code fence, .* bracket$"),
         ("app.json", "port = 25", "not valid JSON"),
@@ -419,6 +416,23 @@ def test_a_leased_key_of_etcd_does_not_become_permanent_unasked(capsys):
     assert len(read(ETCD.replace('"lease":6408801153760706313', '"lease":0'))) == 5
 
 
+@pytest.mark.parametrize(
+    ("text", "name", "how"),
+    [
+        (ETCD, "-", {"file_format": "json"}),
+        (SETTINGS, "app.json", {}),
+        (CONSUL, "-", {}),
+        (EXPORT % "", "-", {}),
+        ("A=1", ".env", {}),
+        ('{"id": 1}', "-", {"key": "id"}),
+    ],
+)
+def test_leased_is_not_ignored(text, name, how):
+    """`--leased` is refused unless the file is read as the output of etcd."""
+    with pytest.raises(InvalidFile, match="--leased is for the output of etcd"):
+        read(text, name, leased="skip", **how)
+
+
 def test_an_export_of_consul(capsys):
     """`import` decodes the base64 values that `consul kv export` and Consul's HTTP API write, and warns that flags are
     dropped."""
@@ -452,7 +466,7 @@ def test_json_that_is_cut_off_anywhere_is_refused(text):
     data = text.rstrip().encode()
     for length in range(len(data)):
         with pytest.raises(InvalidFile):
-            read(data[:length], leased="keep")
+            read(data[:length], leased="keep" if text == ETCD else None)
 
 
 SAMPLES = [

@@ -169,7 +169,7 @@ def test_an_export_keeps_the_state_of_each_job(node, tmp_path):
     # The fixture has a failed, a plain and a delayed job, and the fourth was running. Line 0 is the export's header.
     expected[3] = expected[3]._replace(state="waiting")
     lines = [json.loads(line) for line in exported.splitlines()]
-    assert "job" not in lines[2] and 86_000 < lines[3]["job"]["delay"] < 86_401
+    assert lines[2]["job"] == {} and 86_000 < lines[3]["job"]["delay"] < 86_401
     with cluster(tmp_path / "other", 1, timeout=30) as (other,):
         for _ in range(2):
             stdout_of(other, "import", "-", "--prefix", "x/", given=exported)

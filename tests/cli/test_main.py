@@ -126,7 +126,8 @@ SERVE = "serve --addr localhost:{port} --http :{port} --bootstrap"
             (f"lock {line}", "write -- before the command")
             for line in ("n pg_dump -h db", "n job --timeout 60", "--ttl 5 n job --wait=5", "n git log -- file")
         ),
-        ("lock pg_dump -h db", "lock NAME [OPTIONS] -- COMMAND"),
+        *((line, "lock NAME [OPTIONS] -- COMMAND") for line in ("lock pg_dump -h db", "lock df -h")),
+        *((line, "if it is the key, write -- before it") for line in ("increment --jsn", "increment -j 5")),
     ],
 )
 def test_a_wrong_command_line(line: str, why: str) -> None:
@@ -135,6 +136,23 @@ def test_a_wrong_command_line(line: str, why: str) -> None:
     words = shlex.split(line.format(port=nobody.rpartition(":")[2]))
     done = CliRunner(env={"REPLIDICT_NODE": nobody}).invoke(main, words, input=b"\xff")
     assert done.exit_code == 2 and why in done.stderr and "Traceback" not in done.output, done.output
+
+
+@pytest.mark.parametrize(
+    ("words", "flag"),
+    [
+        ("--join localhost:{port}", "join= is --join"),
+        ("--bootstrap --zone ''", "zone= is --zone"),
+        ("--bootstrap --listen nowhere", "listen= is --listen"),
+        ("--peer 127.0.0.1:{port} --peer 127.0.0.1:{port}", "peers= is --peer"),
+    ],
+)
+def test_an_error_of_serve_names_its_flag(words: str, flag: str, tmp_path: Path) -> None:
+    """The node's errors name Python's arguments, so a hint says which flags those are."""
+    address, http = free_addresses(2)
+    line = f"serve --addr localhost:{{port}} --http {http} {words}".format(port=address.rpartition(":")[2])
+    done = CliRunner().invoke(main, [*shlex.split(line), "--data", str(tmp_path / "node")])
+    assert done.exit_code == 2 and f"Hint: on the command line, {flag}" in done.stderr, done.output
 
 
 def test_an_error_is_never_rewritten() -> None:

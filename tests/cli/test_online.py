@@ -26,6 +26,7 @@ from typing import Any
 
 import click
 import pytest
+from click.testing import CliRunner
 from hypothesis import assume, given
 
 from replidict import Options, ReplicatedDict, SecurityError
@@ -177,6 +178,19 @@ def test_a_value_that_is_too_large(nodes: list[Dict]) -> None:
         done = run(nodes[0], "set", KEY, given=bytes(size))
         assert done.exit_code == 1 and "the node takes 4,194,304" in done.stderr
     assert KEY not in nodes[0]
+
+
+def test_increment_takes_arguments_with_a_dash(nodes: list[Dict]) -> None:
+    """A negative number needs no `--` before it. Any other key with a dash does."""
+    stdout_of(nodes[0], "increment", "-k", "-5", "-2")
+    assert CliRunner().invoke(main, ["increment", "--node", nodes[0].status().address, "--", "--jsn"]).exit_code == 0
+    assert nodes[0].snapshot(linearizable=True) == {-5: -2, "--jsn": 1}
+
+
+def test_deleting_a_star_gets_advice_that_works(nodes: list[Dict]) -> None:
+    """The hint doesn't advise `--prefix ''`, which `delete` refuses."""
+    assert "give --prefix a/" in run(nodes[0], "delete", "--prefix", "a/*").stderr
+    assert "call clear()" in run(nodes[0], "delete", "--prefix", "*").stderr
 
 
 def test_increment(nodes: list[Dict]) -> None:

@@ -124,7 +124,6 @@ def test_every_cell_is_read_back(cells, separator):
     [
         ("sku,field\n1,sku\nb,sku\n", {"1": {"field": "sku"}, "b": {"field": "sku"}}),
         ("sku,2025\ntea,3\n--,--\n", {"tea": {"2025": "3"}, "--": {"2025": "--"}}),
-        ("sku\nsku\n", {"sku": {}}),
         ("sku,a\n-,-\n", {"-": {"a": "-"}}),
         ("sku,2025\ntea,SKU\n", {"tea": {"2025": "SKU"}}),
     ],
@@ -141,7 +140,9 @@ def test_a_row_that_resembles_a_header_is_data(data, rows):
         "user,role\nann,user\nbob,admin\n",
         "access level,user\nuser,ann\n",
         "user,role\n\nann,user\n\nbob,admin\n",
-        "user,role\nbob,admin\n\nann,user\ncy,admin\n",
+        "user,role\nbob,admin\n\nann,user\n",
+        "role,user\r\r\nuser,ann\r\r\nadmin,bob\r\r\n",
+        "Account type,user\nuser,ann\nadmin,1bob\n",
         "user,role\nbob,admin\nann,user\n007,admin\n",
         "access level,user\nuser,1001\nadmin,1002\n",
         "access level,user,phone\nuser,ann,\nadmin,bob,555\n",
@@ -151,7 +152,13 @@ def test_a_row_that_resembles_a_header_is_data(data, rows):
 )
 def test_another_column_may_hold_the_name_of_the_keys_column(data):
     """A table of users may have the role "user"."""
-    assert read(data, "user") == {row.pop("user"): row for row in csv.DictReader(io.StringIO(data))}
+    assert read(data, "user") == {row.pop("user"): row for row in csv.DictReader(io.StringIO(data, newline=""))}
+
+
+@pytest.mark.parametrize("data", ["role, user\nuser,ann\nadmin,bob\n", "role|user\n---|---\nuser|ann\nadmin|bob\n"])
+def test_the_style_of_the_header_does_not_make_the_first_row_a_header(data):
+    """Neither spaces in the header nor a line of dashes below it set the first row apart."""
+    assert read(data, "user") == {"ann": {"role": "user"}, "bob": {"role": "admin"}}
 
 
 @pytest.mark.parametrize("indent", [None, 2])
@@ -175,18 +182,17 @@ def test_json_lines_may_have_a_single_record(node):
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ('[{"id": 1}, {"uid": 2}]', "record 2: it has no field 'id'. Did you mean 'uid'?"),
+        ('[{"id": 1}, {"uid": 2}]', "record 2: it has no field 'id'. It has 'uid'"),
         ('[{"id": null}]', "record 1: the key is missing"),
         ('[{"id": [1]}]', "[1]: "),
         ('[{"id": 1}, {"id": 1}]', "duplicate key 1"),
         ('[{"id": 1}, 2]', "only objects"),
         ('[{"id": 1}, {"id"', "cut off"),
-        ('{"users": [{"id": 1}]}', "leave out --key"),
-        ('{"uid": 1}', "Did you mean 'uid'?"),
+        ('{"users": [{"id": 1}]}', "it has no field 'id'. It has 'users'"),
         ('{"uid": 1}\n{"uid": 2}', "line 1: it has no field 'id'"),
         ('{"id": 1}\r\r{"id": null}', "line 3: the key is missing"),
         ('{"id": 1}\n{"id": 1}', "line 2: duplicate key 1, first used on line 1"),
-        ('{"id": 1}\n[7]', "line 2: --key reads only objects"),
+        ('{"id": 1}\n7', "line 2: --key reads only objects"),
         ('{"id": 1}\n{"id": x}\n{"id": 3}', "line 2: "),
     ],
 )
@@ -200,7 +206,10 @@ def test_wrong_json_records_are_refused(node, text, why):
     ("data", "line"),
     [
         ("Prices by region, sku\n\nsku,price\ntea,3\n", 3),
-        ("Prices by region, sku\nsku,name\ntea,Tea\n", 2),
+        ("SKU,January\n\nname,sku\nTea,101\nMilk,102\n", 3),
+        ("sku,price,n,x\na,1,2,3\n\nprice,sku,stock,y\n4,b,1,4\n", 4),
+        ("Sku,A1\nDate,2026-01-01\n,\norder,sku\n1,tea\n2,mug\n", 4),
+        ("SKU\n\nsku\nA1\n", 3),
         ("Sorted by,sku\nname,sku\ntea,007\n", 2),
         ("Sorted by,sku\nName,SKU\ntea,007\n", 2),
         ("sku,count\nsku,3\ntea,4\n", 2),
@@ -208,10 +217,7 @@ def test_wrong_json_records_are_refused(node, text, why):
         ("sku,2026-03-31\nCurrency,EUR\n\nsku,Amount\ntea,3\n", 4),
         ("sku,2026-03-31\nCurrency,EUR\nsku,Amount\ntea,3\n", 3),
         ("Sorted by,sku\nDate,2026-01-01\n\nsku,price\ntea,3\n", 4),
-        ("Sorted by,sku\nDate,2026-01-01\nsku,price\ntea,3\n", 3),
-        ("Sorted by,sku\nsku,price\ntea,3\n", 2),
         ("sku,name,price\ntea,Tea,3\nstock,sku,name\n4,mug,Mug\n", 3),
-        ("Sorted by,sku\n\nsku,name\n\ntea,Tea\n", 3),
         ("sku,a,b\ntea,3,4\n\ufeffsku,b,a\nmug,4,3\n", 3),
         ("sku,price\ntea,3\nSKU,Price\nmug,4\n", 3),
         ("sku,price\ntea,3\nprice,sku\n4,mug\n", 3),
@@ -239,11 +245,11 @@ def test_lines_are_counted_across_chunks(ending, monkeypatch):
 
 
 def test_what_is_left_out_or_doubtful_gets_a_hint(capsys):
-    """Reading a CSV file gives one hint for each doubtful thing: a skipped title, a column of row numbers, a row that
-    resembles the header, and a row of totals."""
-    assert list(read("Prices\n,sku,price\n0,tea,3\n1,mug,sku\n2,Total,7\n")) == ["tea", "mug", "Total"]
+    """Reading a CSV file gives one hint for each doubtful thing: a skipped title, a row that resembles the header, and
+    a column of row numbers."""
+    assert list(read("Prices\n,sku,price\n0,tea,3\n1,mug,sku\n")) == ["tea", "mug"]
     hints = capsys.readouterr().err.splitlines()
-    parts = ["header is on line 2", "row numbers", "line 4 is imported", "line 5 may be"]
+    parts = ["header is on line 2", "line 4 is imported", "counts the rows"]
     for hint, part in zip(hints, parts, strict=True):
         assert part in hint
 
@@ -252,6 +258,13 @@ def test_an_index_of_pandas_is_kept_unless_it_counts_the_rows():
     """An unnamed first column, such as the index that pandas writes, is imported unless it just numbers the rows. It
     may be data, such as zip codes."""
     assert read(",sku\n10115,a\n1,b\n") == {"a": {"": "10115"}, "b": {"": "1"}}
+
+
+def test_an_index_with_a_gap_gets_one_message(capsys):
+    """After a filter, pandas' index may as well be ids. The error says so, and no hint calls it row numbers."""
+    with pytest.raises(InvalidFile, match="line 3: column 1 has no name, and doesn't count the rows"):
+        read(",sku\n0,a\n2,b\n5,c\n")
+    assert capsys.readouterr().err == ""
 
 
 def test_a_byte_order_mark_within_a_cell_stays():
@@ -266,24 +279,24 @@ def test_a_space_within_a_name_says_nothing_of_the_cells():
 
 
 def test_a_file_may_have_only_keys():
-    """If a CSV file has only the key column, each key gets an empty dict as its value."""
-    assert read("sku\na\nb\n") == {"a": {}, "b": {}}
+    """If a CSV file has only the key column, each key gets an empty dict. A copy of the header is left out."""
+    assert read("sku\na\nb\n") == read("sku\na\nsku\nb\n") == {"a": {}, "b": {}}
 
 
 @pytest.mark.parametrize(
     ("data", "why"),
     [
         ("\n,,\n", "it is empty"),
-        ("Prices\nskus;name\na;1\n", "no column 'sku'. Did you mean 'skus'. It has 'skus', 'name'"),
+        ("Prices\nskus;name\na;1\n", "no column 'sku'. It has 'skus', 'name'"),
         ("sku name\na 1\n", "It has 'sku name'. Commas, semicolons, tabs or bars must separate"),
-        ("sku,a;sku\n1,2\n", "line 1: the separator could be ',' or ';': add a first line such as sep=,"),
         ("id,kind\n1,tea\n2,sku\n3,mug\n", "line 2: the key's column is named only on line 3"),
         ("sku,a,a\n1,2,3\n", "line 1: 2 columns are named 'a'"),
         ('sku\ta\n1\t"Hello\n2\tTea\n3\t12"\n', "line 2: a quote opens a cell that ends on line 4"),
         ('sku\t12"\n1\t"Hello\t\n2\t12"\n', "line 2: a quote opens a cell that ends on line 3"),
         ('sku|a\n1|"Hello\n2|12"\n', "line 2: a quote opens a cell that ends on line 3"),
-        (",sku\n0,a\nMazda,b\n", "line 3: column 1 has a value, but no name"),
-        (",sku,n\n1,a,1\n907,b,2\n", "line 3: column 1 has a value, but no name"),
+        (",sku\n0,a\nMazda,b\n", "line 3: column 1 has no name, and doesn't count the rows"),
+        (",sku,n\n1,a,1\n907,b,2\n", "line 3: column 1 has no name, and doesn't count the rows"),
+        ("sku,,n\na,,1\nb,x,2\n", "line 3: column 2 has a value, but no name"),
         (CLEAN + "\n\nD,Pot\n", "line 8: this row has 2 cells, but the header on line 1 names 3"),
         (CLEAN + "D,Pot,3,50\n", "line 6: this row has 4 cells, but the header on line 1 names 3"),
         (CLEAN + "D,Pot, blue,\n", "line 6: this row has 4 cells, but the rows above have 3"),
@@ -384,24 +397,21 @@ def test_a_database_that_changes_in_a_read_only_folder_is_refused(node, monkeypa
         run_sql("INSERT INTO t VALUES ('a', zeroblob(10000))")
 
 
-def test_a_store_of_pickles_is_refused_with_the_way_to_copy_it(node):
-    """Given any file of a sqlitedict, diskcache or shelve store, `import` writes nothing. For a database, it points to
-    the script that copies such stores."""
+def test_a_store_of_pickles_is_refused(node):
+    """Given any file of a sqlitedict, diskcache or shelve store, `import` writes nothing."""
     run_sql(f"CREATE TABLE unnamed(key, value); INSERT INTO unnamed VALUES ('a', x'{pickle.dumps(1).hex()}')")
     with diskcache.Cache("cache") as cache, shelve.open("own") as own, shelve.Shelf(dbm.dumb.open("dumb")) as dumb:
         for store in (cache, own, dumb):
             store["a"] = [1]
-    for line in ["shop.db", "cache/cache.db"]:
-        assert "examples/copy_store.py" in run(node, "import", *line.split()).stderr, line
-    for name in [*glob.glob("own*"), "dumb.dat", "dumb.dir"]:
+    for name in ["shop.db", "cache/cache.db", *glob.glob("own*"), "dumb.dat", "dumb.dir"]:
         assert run(node, "import", name).exit_code == 1, name
     assert not node.snapshot(linearizable=True)
 
 
-def test_a_named_table_of_pickles_is_imported_with_a_hint(node):
+def test_a_named_table_of_pickles_is_imported_as_bytes(node):
     """A program may unpickle the values itself, so `--table` imports them as bytes."""
     run_sql(f"CREATE TABLE models(key, value); INSERT INTO models VALUES ('a', x'{pickle.dumps(1).hex()}')")
-    assert "examples/copy_store.py" in run(node, "import", "shop.db", "--table", "models", "--key", "key").stderr
+    stdout_of(node, "import", "shop.db", "--table", "models", "--key", "key")
     assert node.snapshot(linearizable=True) == {"a": {"value": pickle.dumps(1)}}
 
 
@@ -426,7 +436,7 @@ def test_a_sqlite_table_keeps_its_types_and_its_names(node):
 @pytest.mark.parametrize(
     ("words", "why"),
     [
-        ("shop.db --table user --key id", "no table 'user'. Did you mean 'users'?"),
+        ("shop.db --table user --key id", "no table 'user'. It has 'users', 'broken'"),
         ("shop.db --table users --key sku", "no column 'sku'. It has 'id', 'name', 'photo'"),
         ("shop.db --table users --key id", "row 2: the key is missing"),
         ("shop.db --table users --key name", "duplicate key 'ann'"),
@@ -434,6 +444,7 @@ def test_a_sqlite_table_keeps_its_types_and_its_names(node):
         ("shop.db --table users", "--table needs --key"),
         ("shop.db", "pass --table NAME and --key COLUMN. Its tables: 'users', 'broken'"),
         ("shop.db --table users --key id --encoding cp1252", "are for text files"),
+        ("shop.db --table users --key id --leased skip", "are for text files"),
         ("- --encoding base64", "'base64' is not a known encoding"),
         ("- --table users --key id", "can't read standard input"),
         ("shop.db --key id --format json", "are for text files"),

@@ -53,7 +53,11 @@ def test_from_one_cluster_to_another(node: Dict, tmp_path: Path) -> None:
         assert 0 < (other.ttl("a/2") or 0) <= 501 and other.ttl("b") is None
         some = tmp_path / "some"
         some.write_bytes(run(node, "export", "a/").stdout_bytes)
-        assert json.loads(stdout_of(other, "import", some, "--prefix", "x/", "--json")) == {"keys": 2, "revision": 2}
+        assert json.loads(stdout_of(other, "import", some, "--prefix", "x/", "--json")) == {
+            "keys": 2,
+            "expired": 0,
+            "revision": 2,
+        }
         assert list(other)[5:] == ["x/a/2", "x/a/1"]
 
 
@@ -161,6 +165,7 @@ def test_the_time_since_the_export_counts(node, exported, monkeypatch):
     assert "3 keys" in done.stdout and "1 key has expired" in done.stderr and "--no-count-downtime" in done.stderr
     assert node["short"] == "newer" and 3900 < node.ttl("long") <= 4001 and node.ttl("setting") is None
     assert 3900 < json.loads(stdout_of(node, "export", "q/").splitlines()[1])["job"]["delay"] <= 4001
+    assert json.loads(stdout_of(node, "import", exported, "--json"))["expired"] == 1
     assert "expired" not in run(node, "import", exported, "--no-count-downtime").stderr
     assert 400 < node.ttl("short") <= 501 and node.ttl("long") > 4900
     assert exported.read_bytes() == before
@@ -179,6 +184,21 @@ def test_an_unknown_time_adds_nothing(node, monkeypatch, exported_at, now):
     assert 400 < node.ttl("a") <= 501
 
 
+@pytest.mark.parametrize("as_table", [False, True])
+def test_a_new_job_does_not_get_the_number_of_an_imported_one(node, tmp_path, as_table):
+    """An export marks even a job without details, so the import raises the counter past the jobs of all queues."""
+    node.queue("mails/").put("welcome")
+    payment = node.queue("payments/").put("refund")
+    file = tmp_path / "export"
+    if as_table:
+        stdout_of(node, "export", "--sqlite", file)
+    else:
+        file.write_text(stdout_of(node, "export"))
+    with cluster(tmp_path / "other", 1, timeout=30) as (other,):
+        stdout_of(other, "import", file)
+        assert other.queue("mails/").put("goodbye") > payment
+
+
 def test_a_database_without_the_time_of_its_export(node, tmp_path):
     """What `export --sqlite` wrote in earlier releases is still recognized as an export."""
     with closing(sqlite3.connect(tmp_path / "old.db")) as db:
@@ -195,12 +215,8 @@ def test_a_ttl_of_any_size(node):
     assert node.ttl("20") > 1e9 and node.ttl("400") > 1e9
 
 
-def test_hints_at_what_was_probably_meant(node: Dict, tmp_path: Path) -> None:
-    """`import` reads an entry of an export as plain JSON if the export's header line is missing. `export` reads a glob
-    pattern as a literal prefix. Both print a hint at what was probably meant."""
-    (file := tmp_path / "entry").write_text('{"key": "a", "value": 1}')
-    done = run(node, "import", str(file))
-    assert dict(node.snapshot()) == {"key": "a", "value": 1} and "put the line" in done.stderr
+def test_a_pattern_gets_a_hint(node: Dict) -> None:
+    """`export` reads a glob pattern as a literal prefix, and says so."""
     assert "Hint: 'k*' is not a pattern" in run(node, "export", "k*").stderr
 
 

@@ -13,7 +13,7 @@ import stat
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -38,12 +38,6 @@ COLUMNS = {"key": str, "value": str, "key_is_json": int, "ttl": float, "expires_
 
 LATER_COLUMNS = {"exported_at": float}
 """The columns that the exports of release 1.3.3 and earlier lack."""
-
-_COPY_STORE = "whose values are pickles: copy it with examples/copy_store.py, from replidict's repository"
-_PICKLES = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
-
-_DISKCACHE = {"key", "raw", "store_time", "expire_time", "mode", "filename", "value"}
-"""Some columns of diskcache's table."""
 
 _write_json = json.JSONEncoder(allow_nan=False, ensure_ascii=False).encode
 """Leaves text unescaped, so that `LIKE` finds it."""
@@ -83,18 +77,6 @@ def _has_exported_columns(db: Database, table: str) -> bool:
     return set(_columns_of(db, table)).issuperset(COLUMNS)
 
 
-def _advice_on_pickles(db: Database, table: str) -> str | None:
-    """Say how to copy a table that seems to belong to a diskcache, a shelve or a sqlitedict."""
-    columns = _columns_of(db, table)
-    if _DISKCACHE.issubset(columns):
-        return f"this looks like a diskcache, {_COPY_STORE}"
-    if columns == ["key", "value"]:
-        for row in db[table].rows_where(limit=1):
-            if isinstance(row["value"], bytes) and row["value"].startswith(_PICKLES) and row["value"].endswith(b"."):
-                return f"this looks like a shelve or a sqlitedict, {_COPY_STORE}"
-    return None
-
-
 class SourceTable:
     """A table or a view that is being imported."""
 
@@ -110,14 +92,9 @@ class SourceTable:
                     "this is a backup or a node's own file, not an export: use `replidict restore` with the backup, or "
                     "with the node's directory"
                 )
-            for table in db.table_names():
-                with suppress(sqlite3.OperationalError):  # a virtual table, whose module is missing
-                    if advice := _advice_on_pickles(db, table):
-                        raise InvalidFile(advice)
             listed = ", ".join(map(brief, tables)) or "none"
             raise InvalidFile(f"this is an SQLite database: pass --table NAME and --key COLUMN. Its tables: {listed}")
         name = existing_name("table", name, tables)
-        self.advice = _advice_on_pickles(db, name)
         has_exported_columns = _has_exported_columns(db, name)
         if key is None and not has_exported_columns:
             raise InvalidFile(f"--table needs --key COLUMN: name the column of {brief(name)} that has the keys")
@@ -253,6 +230,6 @@ def _row_of(entry: msg.EncodedEntry, exported_at: float) -> dict[str, Any]:
         "key_is_json": not is_text,
         "ttl": fields.get("ttl"),
         "expires_at_ms": fields.get("expires_at_ms"),
-        "job": job and _write_json(job),
+        "job": None if job is None else _write_json(job),
         "exported_at": fields.get("exported_at"),
     }

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from difflib import get_close_matches
 from typing import Any
 
 from replidict.cli.formats.source import FileEntry, InvalidFile
@@ -26,11 +25,8 @@ def existing_name(what: str, name: str, present: Collection[str]) -> str:
 
 def no_such(what: str, name: str, present: Iterable[str]) -> InvalidFile:
     """Return the error for a column or a table that doesn't exist."""
-    by_lower_case = {each.lower(): each for each in present}
-    similar = get_close_matches(name.lower(), by_lower_case, 1)
-    guess = f" Did you mean {brief(by_lower_case[similar[0]])}?" if similar else ""
-    listed = ", ".join(map(brief, by_lower_case.values())) or "none"
-    return InvalidFile(f"it has no {what} {brief(name)}.{guess} It has {listed}")
+    listed = ", ".join(map(brief, present)) or "none"
+    return InvalidFile(f"it has no {what} {brief(name)}. It has {listed}")
 
 
 def entry_of_row(row: dict[str, Any], column: str, text_keys: bool, line: int | None = None) -> FileEntry:

@@ -6,7 +6,7 @@ import re
 import tomllib
 from collections.abc import Iterator
 
-from replidict.cli.formats.input_limits import LONG_NUMBER, MAX_TOKENS, TOO_DEEP, TOO_MANY_DIGITS, why_unreadable
+from replidict.cli.formats.input_limits import MAX_DIGITS, MAX_TOKENS, TOO_DEEP, TOO_MANY_DIGITS, why_unreadable
 from replidict.cli.formats.source import FileEntry, InvalidFile, line_at
 from replidict.fsm.values.decoding import MAX_DEPTH
 from replidict.fsm.values.strict_parsing import exact_float
@@ -15,12 +15,14 @@ _PART = r"""(?:[\w-]++|"(?>[^"\\\n]++|\\.)*+"|'[^'\n]*+')"""
 _DEEP_KEY = re.compile(rf"(?:^|[\[{{,])(?>[ \t]*+{_PART}[ \t]*+\.){{{MAX_DEPTH + 1}}}", re.MULTILINE)
 """A dotted key with too many parts. `tomllib` needs quadratic time and memory for it."""
 
+_LONG_NUMBER = re.compile(rf"(?:^|[=:,(\[{{])[ \t]*+[+-]?\d[\w.]{{{MAX_DIGITS}}}", re.MULTILINE)
+
 
 def read_toml(text: str) -> Iterator[FileEntry]:
     """Read the top-level keys of a TOML file. Raises `InvalidFile`."""
     if text.count(",") > MAX_TOKENS:  # `tomllib` would need minutes for the largest arrays
         raise InvalidFile(f"it has more than {MAX_TOKENS:,} commas: split it, or convert it to JSON")
-    for pattern, why in ((_DEEP_KEY, TOO_DEEP), (LONG_NUMBER, TOO_MANY_DIGITS)):
+    for pattern, why in ((_DEEP_KEY, TOO_DEEP), (_LONG_NUMBER, TOO_MANY_DIGITS)):
         if found := pattern.search(text):
             raise InvalidFile(why, line_at(text, found.start()))
     try:
