@@ -8,7 +8,7 @@ import socket
 import unicodedata
 from collections.abc import Iterable
 
-from replidict.errors import ReplidictError
+from replidict.errors import ReplidictError, about_arguments
 
 _LOOPBACK = ipaddress.ip_network("127.0.0.0/8"), ipaddress.ip_network("::1/128")
 
@@ -75,7 +75,7 @@ def checked_address(address: object, name: str, *, to_listen: bool = False) -> s
     try:
         host, port = split_address(address, to_listen=to_listen)
     except ReplidictError as error:
-        raise ValueError(f"{name}: {error}") from None
+        raise about_arguments(ValueError(f"{name}: {error}"), name) from None
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
