@@ -3,7 +3,8 @@
 `snapshots/` has the automatic snapshots. `history/ID/` has the segments of the log, and the file `committed`. The
 newest entries are only in the node's Raft log. `ID` is the node's first id, so that the history of an earlier node in
 the same directory is never continued. The file `archive-location` says where the node uploads to,
-`archive-links` where the symbolic links in that path lead, and `archive-seen` in which folder the node has seen data.
+`archive-links` where the symbolic links in that path lead, `archive-seen` in which folder the node has seen data, and
+`archive-checked` which of the archive's snapshots it has last found intact.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ COMMITTED = "committed"
 LOCATION = "archive-location"
 ROUTES = "archive-links"
 SEEN = "archive-seen"
+CHECKED = "archive-checked"
 
 EXTRA = "-extra"
 """Marks a snapshot that was taken only for the history, and that may be deleted when the disk gets full."""

@@ -98,6 +98,7 @@ class Node:
 
     restore_advice = "replidict restore memory"
     seen_folder = None
+    checked_snapshot = None
 
     def __init__(self, identity="a" * 32, cluster_id="1" * 32, log=(), revision=0):
         self.identity = identity
@@ -116,6 +117,9 @@ class Node:
 
     def note_seen(self, folder):
         self.seen_folder = folder
+
+    def note_checked(self, snapshot):
+        self.checked_snapshot = snapshot
 
     def temporary_file(self, size):
         return None
@@ -558,11 +562,11 @@ def test_a_cluster_that_was_put_back_begins_a_new_part(archive, node, written_si
 
 @pytest.mark.parametrize(
     ("damaged", "length", "is_restarted"),
-    [*product([1, 2], [0, 30], [False, True]), (0, 0, True), *product([0], [0, 30, 4096], [False])],
+    [*product([1, 2], [0, 30], [False, True]), *product([0], [0, 30, 4096], [False, True])],
 )
 def test_a_file_that_was_cut_short_is_replaced(archive, node, damaged, length, is_restarted):
     """If the snapshot or a segment in the archive is truncated, `tidy` replaces it. Until that succeeds, the uploader
-    doesn't count the archive as restorable. An earlier run's snapshot is read only if it is empty, or for pruning."""
+    doesn't count the archive as restorable."""
     node.revision = 10**15  # as after a restore, so the archive begins with a snapshot
     uploader = node.uploader(archive)
     for _ in range(3):
@@ -617,6 +621,7 @@ def test_pruning_reads_the_kept_snapshot_once(archive, node, monkeypatch):
     """It is not downloaded again while the deletions fail, or when nothing is left to delete."""
     for _ in range(2):
         node.uploader(archive, archive_retain=HOUR).upload(node.write(seconds=HOUR))
+    node.uploader(archive).tidy()  # the check of the newest snapshot is a separate one
     archive.shared.downloads.clear()
     node.time += 10 * HOUR
     uploader = node.uploader(archive, archive_retain=HOUR)
@@ -711,6 +716,33 @@ def test_an_upload_counts_only_once_it_has_been_read_back(archive, monkeypatch, 
     uploader.tidy()
     assert restorable(archive, node) == [1] and uploader.reached == 1
     assert all(data == SNAPSHOT for name, data in archive.files.items() if name.endswith(".db"))
+
+
+def test_a_snapshot_that_was_never_read_back_is_checked_by_the_next_run(archive, node, monkeypatch):
+    """It has a hole, but its full size."""
+    node.revision = 5
+    with monkeypatch.context() as patch:
+        garble_uploads(patch, with_a_hole)
+        patch.setattr(Memory, "read", deny)
+        with pytest.raises(PermissionError):
+            node.uploader(archive).upload(node.write())
+    uploader = node.uploader(archive)
+    uploader.upload(node.write())
+    uploader.tidy()
+    assert [data for name, data in archive.files.items() if name.endswith(".db")] == [SNAPSHOT]
+    assert uploader.reached == restorable(archive, node)[-1] == 2
+
+
+def test_each_member_reads_the_newest_snapshot_once(archive, node):
+    """That holds however often it is restarted. For the member that has uploaded it, the read-back counts."""
+    node.revision = 5
+    uploader = node.uploader(archive)
+    uploader.upload(node.write())
+    uploader.tidy()
+    other = Node(log=node.log, revision=5)
+    for member, downloads in [(node, 1), (other, 2), (other, 2)]:
+        member.uploader(archive).tidy()
+        assert len(archive.shared.downloads) == downloads
 
 
 @pytest.mark.parametrize("form", ["{}", "local://{}"], ids=["folder", "url"])
