@@ -122,8 +122,10 @@ def upload_location(archive: str | os.PathLike[str], path: str | os.PathLike[str
 def _split(url: str) -> SplitResult:
     """Split a URL. Raises `ValueError`, which shows no part of it."""
     parts = None
+    match = re.match(r"([a-z][a-z0-9_+.-]*):(//.*)", url, re.DOTALL)  # `urlsplit` takes no _ in a protocol
+    protocol, rest = match.groups() if match else ("", url)
     with suppress(ValueError):  # its message may quote the password
-        parts = urlsplit(url, allow_fragments=False)
+        parts = urlsplit(rest, scheme=protocol, allow_fragments=False)
     # `urlsplit` drops tabs and line breaks, and ends the credentials at the first /, ? or #.
     is_cut_short = parts is not None and re.search("[:@]", parts.netloc) and "@" in parts.path + parts.query
     if parts is None or is_cut_short or re.search(r"[\t\r\n]|^[^/]*//[^/?]*#", url):

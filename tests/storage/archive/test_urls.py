@@ -153,6 +153,21 @@ def test_a_missing_package_is_named(monkeypatch, missing):
         place_at("gs://bucket/dict?token=secret")
 
 
+def test_a_protocol_may_have_an_underscore():
+    """fsspec's own `arrow_hdfs` has one. The URL is split like any other, so its credentials are not shown."""
+
+    class Store(MemoryFileSystem):
+        @classmethod
+        def _strip_protocol(cls, path):
+            return super()._strip_protocol(path.rpartition("@")[2].removeprefix("my_store://"))
+
+    fsspec.register_implementation("my_store", Store, clobber=True)
+    folder = uuid.uuid4().hex
+    place = place_at(f"my_store://me:hunter2@/{folder}/dict", for_uploads=True)
+    place.write(SEGMENT, b"data")
+    assert (place.read(SEGMENT), str(place)) == (b"data", f"my_store:///{folder}/dict")
+
+
 def test_a_recent_s3fs_is_advised(monkeypatch):
     """Beside boto3, an installer may otherwise choose a release that uploads nothing."""
     monkeypatch.setitem(sys.modules, "fsspec", None)
