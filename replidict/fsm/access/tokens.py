@@ -4,8 +4,8 @@ Rules:
 
 1. A token is in the table from the entry that creates it to the one that revokes it, or the `Tick` at which it expires.
 2. The table has a token's public id and its verifier, from which the token itself can't be computed.
-3. A restored dict has no sessions, but may still have their rows here. Such a row is removed when its number is used
-   again.
+3. A restored dict has no sessions. If a release before 2.0 has restored it, their rows may still be here. Such a row is
+   removed when its number is used again.
 """
 
 from __future__ import annotations

@@ -3,12 +3,15 @@
 import json
 import time
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
 from replidict import Archive, ReplicatedDict, StorageError
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.node.lifecycle import node_runner
+from replidict.runtime.operating_system import boot_id, clock
+from replidict.storage.archive import upload
 from replidict.storage.archive.checking import check_archive
 from replidict.storage.archive.replay import reading
 from tests.support.clusters import QUICK
@@ -80,6 +83,21 @@ def test_time_that_does_not_count(save, caplog, seconds_ago, count_downtime):
     assert "expired" not in caplog.text
 
 
+@pytest.mark.skipif(boot_id() is None, reason="this system has no boot id")
+@pytest.mark.parametrize("count_downtime", [True, False])
+def test_the_time_until_the_first_start_counts(save, monkeypatch, count_downtime):
+    """A restored node is like one that was stopped, unless `count_downtime` is False."""
+    sources = save(with_deadlines, 0)
+    for source in sources:
+        ReplicatedDict.restore(source, source.with_suffix(".new"), count_downtime=count_downtime)
+    monkeypatch.setattr(node_runner, "clock", lambda: clock() + WEEK)
+    for source in sources:
+        with ReplicatedDict(source.with_suffix(".new"), options=QUICK) as d:
+            assert ("session/1" in d) == (not count_downtime)
+            assert ("guest" in [token.name for token in d.tokens()]) == (not count_downtime)
+            assert d.ttl("offer") == pytest.approx(WEEK if count_downtime else 2 * WEEK, abs=120)
+
+
 @pytest.mark.parametrize("flags", [[], ["--no-count-downtime"]])
 def test_the_command_says_what_has_expired(save, tmp_path, caplog, flags):
     """That changes neither its status nor its JSON."""
@@ -97,8 +115,9 @@ def tokens_restored(source, at):
         return {token.name: ([*token.read], [*token.write], token.ttl is not None) for token in d.tokens()}
 
 
-def test_an_earlier_state_keeps_only_the_tokens_and_rights_of_the_latest(save):
-    """Neither a revocation nor a narrowing is undone, and nothing that was granted later is kept."""
+def test_an_earlier_state_keeps_only_the_tokens_and_rights_of_the_latest(save, caplog):
+    """Neither a revocation nor a narrowing is undone, and nothing that was granted later is kept. A warning names the
+    tokens that have lost something."""
 
     def fill(d):
         for name in ("same", "revoked", "replaced", "narrowed", "widened", "demoted", "limited"):
@@ -115,6 +134,7 @@ def test_an_earlier_state_keeps_only_the_tokens_and_rights_of_the_latest(save):
 
     node, archive, _ = save(fill, 0)
     for source in (node, archive):
+        caplog.clear()
         assert tokens_restored(source, at=1) == {
             "same": (["config/"], ["mail/"], False),
             "narrowed": ([], ["mail/out/"], False),
@@ -122,6 +142,54 @@ def test_an_earlier_state_keeps_only_the_tokens_and_rights_of_the_latest(save):
             "demoted": (["mail/"], [], False),
             "limited": (["config/"], ["mail/"], True),
         }
+        assert "lacks 2 tokens ('replaced', 'revoked')" in caplog.text
+        assert "narrows 3 tokens ('demoted', 'limited', 'narrowed')" in caplog.text
+
+
+@pytest.mark.parametrize("is_in_later_part", [False, True])
+def test_a_damaged_snapshot_hides_no_revocation_that_the_log_has(tmp_path, monkeypatch, is_in_later_part):
+    """The newest snapshot is the same cluster's, or the only one of a cluster that was restored from it."""
+    archive = tmp_path / "archive"
+    node = tmp_path / "node"
+    with ReplicatedDict(node, archive=archive, options=QUICK) as d:
+        d.create_token("leaked", write=[""])
+        d.create_token("staff", read=[""])
+        d["good"] = 1
+        d["mistake"] = 1
+        d.revoke_token("leaked")
+    if is_in_later_part:
+        node = tmp_path / "successor"
+        ReplicatedDict.restore(archive, node)
+    else:
+        monkeypatch.setattr(upload.Uploader, "_is_snapshot_due", lambda self: True)
+    with ReplicatedDict(node, archive=archive, options=QUICK) as d:
+        d["last"] = 1
+    for snapshot in archive.glob("*/*.db"):
+        snapshot.write_bytes(b"damaged")
+    with pytest.raises(StorageError, match="snapshot"):
+        Archive(archive).at()
+    assert [*tokens_restored(archive, at=1)] == ["staff"]
+
+
+def test_the_next_run_replaces_a_snapshot_that_was_cut_short(save, tmp_path, monkeypatch):
+    """While the snapshot keeps its size, later runs don't read it again."""
+    _, _, backup = save(lambda d: d.set("first", 1), 0)
+    ReplicatedDict.restore(backup, tmp_path / "restored")
+    archive = tmp_path / "second archive"
+    check = Mock(wraps=upload.check)
+    monkeypatch.setattr(upload, "check", check)
+
+    def run(number):
+        with ReplicatedDict(tmp_path / "restored", archive=archive, options=QUICK) as d:
+            d["run"] = number
+
+    run(1)
+    run(2)
+    check.assert_not_called()
+    [snapshot] = archive.glob("*/*.db")
+    snapshot.write_bytes(snapshot.read_bytes()[:4096])
+    run(3)
+    assert Archive(archive).at() == {"first": 1, "run": 3}
 
 
 def test_a_damaged_end_hides_no_earlier_revocation(tmp_path, caplog):
