@@ -16,7 +16,7 @@ from replidict.messages.peer_messages import Entry
 from replidict.node.backups import Backups
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
-from replidict.storage.archive.node_files import SEEN
+from replidict.storage.archive.node_files import CHECKED, SEEN
 from replidict.storage.archive.places import Folder
 from replidict.storage.archive.upload import NodeFacts, UploadOrigin
 from replidict.storage.atomic_files import make_private, private, remove
@@ -44,19 +44,31 @@ class NodeOrigin(UploadOrigin):
         self.stalled_at = None
         with suppress(OSError, ValueError):
             self.stalled_at = int((directory / ATTEMPT).read_bytes())
-        self.seen_folder = None
-        with suppress(OSError):
-            self.seen_folder = os.fsdecode((directory / SEEN).read_bytes())
+        self.seen_folder = self._read_note(SEEN)
+        self.checked_snapshot = self._read_note(CHECKED)
         for file in directory.glob(f"{UPLOADING}*"):
             remove(file)
 
     @override
     def note_seen(self, folder: str) -> None:
         self.seen_folder = folder
+        self._write_note(SEEN, folder)
+
+    @override
+    def note_checked(self, snapshot: str) -> None:
+        self.checked_snapshot = snapshot
+        self._write_note(CHECKED, snapshot)
+
+    def _read_note(self, name: str) -> str | None:
+        with suppress(OSError):
+            return os.fsdecode((self._directory / name).read_bytes())
+        return None
+
+    def _write_note(self, name: str, text: str) -> None:
         directory = Folder(self._directory)
         directory.may_create = False
         with suppress(OSError):  # a full disk must not stop the upload, and the next run tries again
-            directory.write(SEEN, os.fsencode(folder))
+            directory.write(name, os.fsencode(text))
 
     @override
     def note_attempt(self, index: int | None) -> None:
