@@ -37,7 +37,7 @@ from replidict.contrib.entries import EntriesRead, TimedEntries, ttl_of
 from replidict.contrib.keys import DIGEST_LENGTH, fitted
 from replidict.contrib.old_deadlines import DEADLINES
 from replidict.contrib.opened import opener
-from replidict.contrib.settings import dict_and_settings, linearizable_of
+from replidict.contrib.settings import dict_and_settings
 from replidict.runtime.error_reports import hiding_credentials
 
 if TYPE_CHECKING:
@@ -59,8 +59,8 @@ class ReplidictStore(
             given, otherwise on first use. It is closed at exit.
         prefix: The prefix of this store's keys. Each store in the same dict needs a different one.
         default_collection: The collection for calls that don't name one.
-        linearizable: Whether a read sees every write that has returned in any process. With False, this process
-            copies the entries: reads are faster and need no majority, but may return stale data.
+        linearizable: Whether a read sees every write that has returned in any process, as it does by default. With
+            False, this process copies the entries: reads are faster and need no majority, but may return stale data.
         arguments: Other arguments of `ReplicatedDict`; `share=True` is the default. Or, instead of a directory,
             `connect=ADDRESSES` and other arguments of `ReplicatedDict.connect`, which is called on first use.
 
@@ -81,15 +81,15 @@ class ReplidictStore(
         path: str | os.PathLike[str] | None = None,
         prefix: str = "key_value/",
         default_collection: str | None = None,
-        linearizable: bool = True,
+        linearizable: bool | None = None,
         **arguments: Any,
     ) -> None:
         store_settings = {"prefix": prefix, "default_collection": default_collection, "linearizable": linearizable}
         d, settings = dict_and_settings(ReplidictStore, d, path, **store_settings, **arguments)
         prefix, default_collection, linearizable = map(settings.pop, store_settings)
         super().__init__(client_provided_by_user=True, default_collection=default_collection, stable_api=True)
-        self._linearizable = linearizable_of(linearizable)
-        self._opener = opener(d, prefix, settings, linearizable)
+        self._linearizable = linearizable is not False
+        self._opener = opener(d, prefix, settings, self._linearizable)
         self._prefix = prefix
 
     @override

@@ -12,7 +12,7 @@ from replidict import Options, ReplicatedDict
 from replidict.cli.main import main
 from replidict.contrib.opened import open_dict
 from replidict.contrib.patroni_config import Section
-from replidict.contrib.settings import parse_url
+from replidict.contrib.settings import settings_of
 from replidict.messages import copy_messages as msg
 from replidict.node import feature_level
 from replidict.node.lifecycle import node_runner
@@ -106,7 +106,7 @@ def test_the_wait_begins_again_after_an_earlier_release_has_run(path, monkeypatc
 def test_a_url_can_hold_the_level(tmp_path):
     """`max_feature_level` can be given in a URL, which is the only setting that many applications accept."""
     url = f"replidict://{tmp_path.as_posix()}?share=false&max_feature_level={OLDEST.level}"
-    with open_dict(**parse_url(url)) as d:
+    with open_dict(**settings_of(url, {})) as d:
         assert d.status().feature_level == OLDEST.level
 
 

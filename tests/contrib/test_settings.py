@@ -3,6 +3,7 @@
 import runpy
 import socket
 from dataclasses import asdict
+from datetime import timedelta
 from inspect import signature
 from pathlib import Path
 from unittest.mock import Mock
@@ -25,7 +26,7 @@ from replidict.contrib.key_value import ReplidictStore
 from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 from replidict.contrib.opened import close_all
 from replidict.contrib.patroni_config import Section
-from replidict.contrib.settings import ALL_SETTINGS, parse_url, with_files
+from replidict.contrib.settings import ADAPTER_SETTINGS, ALL_SETTINGS, settings_of, with_files
 from replidict.token_keys import new_token
 from tests.support.adapters import close_dicts as close_dicts
 from tests.support.clusters import QUICK, cluster, free_addresses
@@ -67,9 +68,13 @@ ADAPTERS = {
 }
 
 
+def settings_in(url, **arguments):
+    return settings_of(url, arguments, ADAPTER_SETTINGS)
+
+
 def test_a_url_is_converted():
-    """`parse_url` decodes the path, and converts each setting to its type."""
-    found = parse_url("replidict:///a%20b?peers=&pickle=false&timeout=1.5&copy=a/,b/&secret_file=x&secret_file=y")
+    """The path is decoded, and each setting is converted to its type."""
+    found = settings_in("replidict:///a%20b?peers=&pickle=false&timeout=1.5&copy=a/,b/&secret_file=x&secret_file=y")
     expected = {"peers": [], "pickle": False, "timeout": 1.5, "copy": ["a/", "b/"], "secret_file": ["x", "y"]}
     assert found == {"path": "/a b", **expected}
 
@@ -79,8 +84,8 @@ def test_a_url_takes_every_option():
     wanted = Options(lease_reads=True, switch_interval=None, max_value_bytes=16 << 20, archive_retain=5400)
     query = urlencode(asdict(wanted) | {"max_value_bytes": "16MiB", "archive_retain": "1h30m"})
     url = f"replidict://?connect=127.0.0.1:1&{query}"
-    assert with_files(parse_url(url))["options"] == Section.parse({"data_dir": url}).arguments()["options"] == wanted
-    assert parse_url("replidict:///d?timeout=2m")["timeout"] == 120
+    assert with_files(settings_in(url))["options"] == Section.parse({"data_dir": url}).arguments()["options"] == wanted
+    assert settings_in("replidict:///d?timeout=2m")["timeout"] == 120
 
 
 @pytest.mark.parametrize(
@@ -131,6 +136,7 @@ WRONG_URLS = {
     "empty file": ("replidict:data?address=127.0.0.1:7400&peers=&secret_file=", "secret_file"),
     "in the path": (MEMBER.replace("?", "&"), "address"),
     "in a value": (f"{MEMBER}?zone=a", "zone"),
+    "no & before the secret": ("replidict:data?timeout=5secret=HIDDEN", "secret would be a part"),
 }
 
 
@@ -189,6 +195,7 @@ def test_each_adapter_refuses_a_wrong_argument(adapter, setting, opens_nothing):
         (lambda: django.ReplidictCache(":memory:", {}), "always on disk"),
         (lambda: django.ReplidictCache("data", {"TIMEOUT": "1h"}), "TIMEOUT='1h': must be a number"),
         (lambda: django.ReplidictCache("data", {"OPTIONS": {"MAX_ENTRIES": "10k"}}), "must be a whole number"),
+        (lambda: ReplidictCache(path="data", linearizable=0), "must be True or False"),
         (lambda: ReplidictCache(path=""), "the location is empty"),
         (lambda: ReplidictCache("replidict:data?prefix=a/", prefix="b/"), "prefix is given twice"),
         (lambda: ReplidictStore(path="data", heartbeat=0.02, options=Options(heartbeat=0.01)), "heartbeat is given"),
@@ -205,11 +212,76 @@ def test_no_setting_of_a_framework_is_dropped(make, why, opens_nothing):
         make()
 
 
+@pytest.mark.parametrize("location", ["data?share=false&secret=HIDDEN", "'replidict:data?secret=HIDDEN'"])
+@pytest.mark.parametrize("adapter", ["Django", "cachelib", "py-key-value", "limits", "Patroni", "no adapter"])
+def test_settings_do_not_become_the_name_of_a_directory(adapter, location, opens_nothing):
+    """The URL has lost its scheme, or kept its quotes. The node would be alone, and have no secret."""
+    make = ADAPTERS.get(adapter, ReplicatedDict)
+    with pytest.raises(REFUSALS, match="contains settings") as caught:
+        make(location.replace("HIDDEN", HIDDEN))
+    assert not [reporter for reporter, text in reports_of(caught.value).items() if HIDDEN in text]
+
+
+def test_a_dict_in_a_directory_that_is_named_like_settings_still_opens(tmp_path):
+    """Earlier releases have created such directories."""
+    with ReplicatedDict(tmp_path / "data", options=QUICK) as d:
+        d["key"] = 1
+    path = (tmp_path / "data").rename(tmp_path / "R&D=1")
+    for location in (str(path), f"replidict:{path}"):
+        with ReplicatedDict(settings_in(location)["path"], options=QUICK) as d:
+            assert d["key"] == 1
+
+
+@pytest.mark.parametrize(
+    ("adapter", "name", "value"),
+    [
+        *((adapter, "pickle", False) for adapter in ("cachelib", "APScheduler")),
+        *((adapter, "linearizable", True) for adapter in ("cachelib", "py-key-value", "limits", "limits.aio")),
+    ],
+)
+def test_a_url_does_not_override_a_safe_argument(adapter, name, value, opens_nothing):
+    """The argument counts, although it only asks for what the adapter does by default."""
+    with pytest.raises(ValueError, match=f"{name} is given twice"):
+        ADAPTERS[adapter](f"replidict:data?share=false&{name}={not value}", **{name: value})
+
+
+@pytest.mark.parametrize(
+    ("setting", "same", "other"),
+    [
+        ("secret_file=s", "s", "t"),
+        ("secret_file=s&secret_file=t", ("s", Path("t")), ("t", "s")),
+        ("token_file=./t", Path("t"), Path("s")),
+        ("archive=old", Path("old"), Path("new")),
+        ("secret=12345678", b"12345678", b"87654321"),
+        ("peers=", (), ("a:1",)),
+        ("discover=a:1,b:1", ["b:1", "a:1"], ["a:1"]),
+        ("connect=a:1,b:1", ("a:1", "b:1"), "a:1"),
+        ("copy=a/", ("a/",), True),
+        ("max_bytes=1MiB", 2**20, 10**6),
+        ("pickle=true", "true", "false"),
+        ("pickle=false", "false", "true"),
+        ("ttl=1m", timedelta(minutes=1), timedelta(seconds=1)),
+    ],
+)
+def test_a_setting_may_be_given_twice_with_the_same_value(setting, same, other):
+    """It doesn't matter how the value is written."""
+    url = f"replidict:data?{setting}"
+    name = setting.partition("=")[0]
+    assert settings_in(url, **{name: same}) == settings_in(url)
+    with pytest.raises(ValueError, match=f"{name} is given twice"):
+        settings_in(url, **{name: other})
+
+
+def test_a_prefix_to_copy_may_look_like_a_boolean():
+    """The error for `copy=no` recommends the comma."""
+    assert settings_in("replidict:data?copy=no,")["copy"] == ["no"]
+
+
 @pytest.mark.parametrize(("text", "value"), [("True", True), ("on", True), ("1", True), ("no", False), ("0", False)])
 def test_every_boolean_takes_the_same_words(text, value):
     """That goes for an adapter's settings, the dict's arguments and its options."""
     names = ("pickle", "share", "lease_reads")
-    found = parse_url("replidict:data?" + urlencode(dict.fromkeys(names, text)))
+    found = settings_in("replidict:data?" + urlencode(dict.fromkeys(names, text)))
     assert all(found[name] is value for name in names)
 
 
@@ -245,6 +317,12 @@ def test_text_that_says_no_does_not_turn_pickling_on(make, tmp_path):
         ("?HIDDEN", "setting number 1 of the URL is unknown"),
         ("?secret=a&b=HIDDEN", "setting number 2 of the URL is unknown"),
         ("?prefix=a/token=HIDDEN", "token would be a part of what precedes it"),
+        ("?zone=asecret=HIDDEN", "secret would be a part of what precedes it"),
+        ("?copy=a/,bsecret=HIDDEN", "secret would be a part of what precedes it"),
+        ("?voter_count=3%26secret=HIDDEN", "secret would be a part of what precedes it"),
+        ("&secrt=HIDDEN", "contains settings"),
+        ("?copy=no", "could be a boolean or a prefix"),
+        ("?copy=1", "could be a boolean or a prefix"),
         ("?copy=true&copy=a/", "copy is repeated"),
         ("?path=/e", "takes no path="),
         ("?prefix=a/?ttl=5", "ttl would be a part of what precedes it"),
@@ -255,14 +333,14 @@ def test_text_that_says_no_does_not_turn_pickling_on(make, tmp_path):
 def test_a_mistake_in_a_url_is_refused(rest, why):
     """The error says what to write instead, and shows no secret."""
     with pytest.raises(ValueError, match=why) as caught:
-        parse_url("replidict:///d" + rest.replace("HIDDEN", HIDDEN))
+        settings_in("replidict:///d" + rest.replace("HIDDEN", HIDDEN))
     assert HIDDEN not in str(caught.value)
 
 
 def test_a_correct_url_is_read_in_full_without_a_warning():
     """A correct URL causes no warning, even with escaped characters, settings that may be repeated, and an archive URL
     that has its own query."""
-    found = parse_url("replidict:///c%23+?secret=a%2Bb%23&copy=a/&copy=b/&ttl=1&ttl=1&archive=s3://b/d?timeout=5")
+    found = settings_in("replidict:///c%23+?secret=a%2Bb%23&copy=a/&copy=b/&ttl=1&ttl=1&archive=s3://b/d?timeout=5")
     assert found == {"path": "/c#+", "secret": "a+b#", "copy": ["a/", "b/"], "ttl": 1, "archive": "s3://b/d?timeout=5"}
 
 
@@ -322,4 +400,4 @@ def test_adapters_with_one_file_share_a_dict_and_keep_their_timeouts(tmp_path):
 def test_a_number_that_seems_to_lack_its_unit_is_warned_of(setting):
     """In a URL, a number without a unit that is implausible as seconds or bytes causes a warning."""
     with pytest.warns(UserWarning, match=f"{setting} is read as"):
-        parse_url(f"replidict:///shop?{setting}")
+        settings_in(f"replidict:///shop?{setting}")

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from replidict import ReplicatedDict
-from replidict.contrib.settings import parse_url
+from replidict.contrib.settings import settings_of
 from replidict.runtime.operating_system import open_secret
 from replidict.storage.archive.urls import place_at
 from replidict.testing.cluster import free_addresses
@@ -34,7 +34,7 @@ def test_durations_may_exceed_the_systems_longest_wait(tmp_path):
 
 def test_a_url_may_have_a_drive(tmp_path):
     """`replidict:///C:/folder` and `file:///C:/folder` name that folder."""
-    assert parse_url(tmp_path.as_uri().replace("file:", "replidict:"))["path"] == tmp_path.as_posix()
+    assert settings_of(tmp_path.as_uri().replace("file:", "replidict:"), {})["path"] == tmp_path.as_posix()
     assert place_at(tmp_path.as_uri()).path == tmp_path
 
 
