@@ -6,7 +6,6 @@ The files may also contain unrelated or replaced certificates, so this module fo
 from __future__ import annotations
 
 import os
-import time
 import warnings
 from typing import NamedTuple
 
@@ -20,8 +19,6 @@ class Expiry(NamedTuple):
     ends: float
     file: str | os.PathLike[str]
     description: str = "the certificate of this node"
-    covers_signers: bool = True
-    """False if the authority's file can't be parsed, so that only the node's own certificate counts."""
 
 
 def first_expiry(cert: str | os.PathLike[str], ca: str | os.PathLike[str]) -> Expiry | None:
@@ -30,12 +27,10 @@ def first_expiry(cert: str | os.PathLike[str], ca: str | os.PathLike[str]) -> Ex
     # `cryptography` warns of flaws that OpenSSL accepts, as in a system's bundle. `catch_warnings` isn't thread-safe.
     warnings.filterwarnings("ignore", module=__name__)
     certificates = _certificates_in(cert)
-    if not certificates:
+    trusted = _certificates_in(ca)
+    if not certificates or not trusted:
         return None
     own, *sent = certificates
-    trusted = _certificates_in(ca)
-    if not trusted:  # it is unknown which of the other certificates are needed
-        return Expiry(_end_of(own), cert, covers_signers=False)
     chain = [own]
     while chain[-1] not in trusted and (signer := _signer_of(chain[-1], sent, trusted)):
         chain.append(signer)
@@ -50,13 +45,12 @@ def first_expiry(cert: str | os.PathLike[str], ca: str | os.PathLike[str]) -> Ex
 def _signer_of(
     certificate: x509.Certificate, sent: list[x509.Certificate], trusted: list[x509.Certificate]
 ) -> x509.Certificate | None:
-    """Return a trusted signer, or else the first valid one that the node sends. If it was renewed, return the copy that
+    """Return a trusted signer, or else the first one that the node sends. If it was renewed, return the copy that
     lasts longest."""
     signers = [each for each in trusted if _has_signed(each, certificate)]
     if not signers:
         candidates = [each for each in sent if _has_signed(each, certificate)]
-        valid = [each for each in candidates if _end_of(each) > time.time()]
-        signers = [each for each in valid if each.issuer == valid[0].issuer] or candidates
+        signers = [each for each in candidates if each.issuer == candidates[0].issuer]
     return max(signers, key=_end_of, default=None)
 
 

@@ -134,7 +134,7 @@ def test_a_bundle_causes_no_warning(load, caplog, recwarn):
     assert (days_left(security), caplog.messages, recwarn.list) == (20, [], [])
 
 
-def test_with_an_unusual_authority_only_the_own_certificate_counts(load):
+def test_an_unusual_authority_works_but_has_no_known_expiry(load):
     """`openssl x509 -addtrust` changes the label, and appends its settings to the certificate."""
     for_servers_and_clients = bytes.fromhex("3016 3014 06082b06010505070301 06082b06010505070302")
 
@@ -143,7 +143,7 @@ def test_with_an_unusual_authority_only_the_own_certificate_counts(load):
         return text.replace(" CERTIFICATE", " TRUSTED CERTIFICATE")
 
     security = load(pem("node/new/50 new/old/3"), trusted("new/new/90"))
-    assert (days_left(security), openssl_accepts(security)) == (50, True)
+    assert (security.certificate_ends, openssl_accepts(security)) == (None, True)
 
 
 def test_a_certificate_that_only_openssl_can_parse_is_used_with_a_warning(load, caplog):
@@ -152,13 +152,13 @@ def test_a_certificate_that_only_openssl_can_parse_is_used_with_a_warning(load, 
     with pytest.raises(ValueError, match="EncodedDefault"):
         x509.load_der_x509_certificate(malformed)
     assert load(ssl.DER_cert_to_PEM_cert(malformed), pem("root/root/90")).certificate_ends is None
-    assert "nothing will warn before it expires" in caplog.text
+    assert "no expiry is reported" in caplog.text
 
 
 def test_a_certificate_that_is_commented_out_causes_a_warning(load, tmp_path, caplog):
     """OpenSSL ignores it, but `cryptography` refuses the file."""
     renewed = "".join(f"# {line}" for line in pem("root/root/90").splitlines(keepends=True))
-    assert days_left(load(pem("node/root/50"), renewed + pem("root/root/20"))) == 50
+    assert load(pem("node/root/50"), renewed + pem("root/root/20")).certificate_ends is None
     assert f"{tmp_path / 'ca'} is not in the standard format" in caplog.text
 
 

@@ -28,11 +28,23 @@ def test_a_secret_is_what_was_typed(tmp_path, encoding):
     file = save(tmp_path / "secret", SECRET, encoding)
     for given in (SecretFiles((str(file),)).read(), file.read_bytes(), file.read_bytes().strip()):
         assert security_for(ADDRESS, None, given, False).secret == SECRET.encode()
-    with pytest.raises(ValueError, match="read its file with read_bytes"):
+    with pytest.raises(ValueError, match="read that file with read_bytes"):
         security_for(ADDRESS, None, file.read_text("cp1252").strip(), False)
     assert token_of(save(file, "token-for-http", encoding)) == "token-for-http"
     with pytest.raises(SecurityError, match="is empty"):
         SecretFiles((str(save(file, "", encoding)),)).read()
+
+
+@pytest.mark.parametrize("copied_as", ["utf-8", "utf-8-sig", "utf-16"])
+@every_encoding
+def test_a_secret_file_with_a_misread_mark_is_refused(tmp_path, encoding, copied_as):
+    """The file was copied with `read_text()` on Windows. Releases before 2.0 removed the mark, so a member that kept it
+    would be locked out."""
+    file = save(tmp_path / "secret", SECRET, encoding)
+    file.write_text(file.read_text("cp1252"), copied_as)
+    for given in (read_secret(file), file.read_bytes(), [SECRET, file.read_bytes()]):
+        with pytest.raises(ValueError, match="wrongly decoded byte order mark"):
+            security_for(ADDRESS, None, given, False)
 
 
 @every_encoding
