@@ -266,7 +266,7 @@ def test_options_are_not_attributes(d: Dict) -> None:
         pass
 
     for name in ("codec", "options", "timeout"):
-        for each in (d, d.aio, d.sub("a/")):
+        for each in (d, d.aio, d.sub("a/"), d.with_consistency(linearizable=True)):
             with pytest.raises(AttributeError, match=f"give {name}= when you open it"):
                 setattr(each, name, 5)
     settings = Settings.__new__(Settings)
