@@ -8,7 +8,8 @@ from unittest.mock import Mock
 import pytest
 from sentry_sdk.utils import event_from_exception
 
-from replidict import Archive, ReadTimeout, ReplicatedDict, aio
+from replidict import Archive, ReadTimeout, ReplicatedDict, StorageError, aio
+from replidict.http import asgi
 from tests.support.clusters import in_an_outage
 from tests.support.concurrency import write_concurrently
 from tests.support.error_reports import MARKER, OTHERS, error_of, leaks_of, reports_of, variables_in_report
@@ -107,6 +108,8 @@ STARTS = {
     "connect": lambda path, address: ReplicatedDict.connect(address, secret=MARKER, timeout=0.05),
     "aio.open": lambda path, address: asyncio.run(enter(aio.open(path, address=address, secret=MARKER))),
     "aio.connect": lambda path, address: asyncio.run(enter(aio.connect(address, secret=MARKER, timeout=0.05))),
+    "aio.attach": lambda path, address: asyncio.run(enter(aio.attach(path, secret=MARKER))),
+    "asgi": lambda path, address: asgi({}, token=MARKER),
 }
 
 
@@ -119,6 +122,25 @@ def test_the_report_of_a_failed_start_has_no_secret(tmp_path, name):
     assert not [reporter for reporter, text in reports_of(error).items() if MARKER in text]
     event = str(event_from_exception(error))
     assert MARKER not in event and str(tmp_path) in event
+
+
+ARCHIVE_CALLS = {
+    "restore": lambda url, path: ReplicatedDict.restore(url, path),
+    "wrong URL": lambda url, path: Archive(f"{url}#"),
+    "at": lambda url, path: Archive(url).at(),
+    "history": lambda url, path: Archive(url).history("key"),
+}
+
+
+@pytest.mark.parametrize("name", ARCHIVE_CALLS)
+def test_a_report_has_no_password_of_an_archive(tmp_path, name):
+    """The port refuses connections."""
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        url = f"sftp://user:{MARKER}@127.0.0.1:{closed.getsockname()[1]}/archive"
+        with pytest.raises((StorageError, ValueError)) as caught:
+            ARCHIVE_CALLS[name](url, tmp_path / "restored")
+    assert not [reporter for reporter, text in reports_of(caught.value).items() if MARKER in text]
 
 
 @pytest.mark.parametrize("kind", ["own", "connected-none"])
