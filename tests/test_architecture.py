@@ -47,7 +47,7 @@ LAYERS = [
     ["security", "status"],
     ["fsm"],
     ["runtime"],
-    ["addresses", "options"],
+    ["addresses", "options", "prefixes"],
     ["certificate_chain", "errors", "token_keys", "version"],
     ["signals", "text"],
 ]

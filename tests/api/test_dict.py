@@ -482,13 +482,13 @@ def test_repr_shows_the_content(d: Dict) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.needs_copy("repr never asks the node")
-def test_repr_is_short(d: Dict) -> None:
-    """`repr` stays short, however many and large the values are, and works with ints of any size."""
+@pytest.mark.needs_copy("str never asks the node")
+def test_str_is_short(d: Dict) -> None:
+    """`str` stays short, however many and large the values are, and works with ints of any size."""
     d.update({("k" * 1000, number): ["x" * 50_000, 10**5000, {"a": b"y" * 1000}] * 10 for number in range(20)})
     d[10**5000] = 10**5000
     for each in (d, d.keys(), d.values(), d.items()):
-        assert 100 < len(repr(each)) < 10_000 and "..." in repr(each)
+        assert 100 < len(str(each)) < 10_000 and "..." in str(each)
     assert "21 keys" in repr(d)
 
 

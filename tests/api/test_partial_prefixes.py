@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from replidict.calls.arguments import is_complete
+from replidict.prefixes import is_complete
 
 CARTS = {"cart/1/tea": 1, "cart/12/jam": 2}
 

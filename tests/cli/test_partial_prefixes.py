@@ -33,7 +33,7 @@ def test_a_prefix_without_a_separator_needs_partial(tmp_path, monkeypatch, line)
 
         before = state()
         refused = run(node, *line.split())
-        assert refused.exit_code == 2 and "'tenant/9/'" in refused.stderr and "add --partial" in refused.stderr
+        assert refused.exit_code == 2 and "'tenant/9/'" in refused.stderr and "is --partial" in refused.stderr
         assert state() == before
         stdout_of(node, *line.split(), "--partial")
         assert state() != before
