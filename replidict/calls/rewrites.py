@@ -1,18 +1,20 @@
-"""Finds out which absent keys were written after some revision. No state shows that, because a deleted key leaves no
-trace. An undo needs it, or it would bring back a key that somebody has created and revoked since the mistake.
+"""Finds out which absent keys were written or deleted after some revision. No state shows that, because a deleted key
+leaves no trace. An undo needs it, or it would bring back a key that somebody has revoked since the mistake.
 
 Rules:
 
 1. The changes come from a watch if the node still has them in memory. Otherwise archives are read, until a watch can
    take over. An archive that lags is waited for.
-2. The changes up to the beginning of the undo must be known. If later ones are lost, a warning says so.
+2. If changes from before the undo are missing, that is a gap. The changes after it still count.
+3. If changes during the undo are lost, a warning says so.
+4. An expiry is no change: it is the effect of the write that has set the ttl.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sized
+from collections.abc import Callable, Hashable, Set
 from contextlib import closing
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 from replidict.calls.answers import asking
 from replidict.errors import HistoryLost, ReadTimeout
@@ -38,61 +40,76 @@ WATCH_POLL = 0.005
 class Archives(Protocol):
     """See `storage.archive.changes.LaterWrites`."""
 
-    @property
-    def locations(self) -> Sized:
-        """The archives that may have more to tell."""
+    is_lagging: bool
 
-    def read(self, after: int, last: int, report: Callable[[KeyChange], None]) -> int:
-        """Report the changes since the revision `after`, and return the revision up to which none is missing."""
+    def read(self, last: int, present: int) -> int:
+        """Report changes, and return the revision up to which none is missing."""
+
+
+OpenArchives: TypeAlias = Callable[[Set[Hashable], Callable[[KeyChange], None]], Archives]
+"""Is called with the keys in question, and with the function to which their changes are reported."""
 
 
 class Rewrites:
-    """Follows the writes to some keys under a prefix, which were absent at the revision `after`."""
+    """Follows the changes to some keys under a prefix, after the revision `after`."""
 
-    def __init__(self, prefix: str, after: int, archives: Archives) -> None:
+    def __init__(self, prefix: str, after: int, open_archives: OpenArchives) -> None:
         self._interest = Interest(prefix=prefix or None)
-        self._archives = archives
+        self._after = after
+        self._open_archives = open_archives
+        self._position = after  # the revision up to which the changes were looked for
         self.keys: set[Hashable] = set()
         """The canonical keys to follow."""
         self.written: dict[Hashable, int] = {}
-        """The keys that were written, each with the revision of its first write."""
-        self.known_up_to = after
-        """The revision up to which `written` is complete."""
+        """The keys that were written or deleted, each with the revision of its first known change."""
 
-    def read_up_to(self, waiter: Waiter, revision: int, seconds: float) -> Steps[None]:
-        """Find the writes up to a revision that the dict has reached, or as many of them as are known (rule 1)."""
+    def read_up_to(self, waiter: Waiter, revision: int, seconds: float) -> Steps[int | None]:
+        """Find the changes up to a revision that the dict has reached (rule 1). If there is a gap, return the revision
+        after which it begins."""
+        archives = self._open_archives(self.keys, self._note)
         deadline = None
-        while self.known_up_to < revision and not (yield from self._watch(waiter, seconds)):
-            if deadline is not None:  # the archives were read already, and that was not enough
-                if not self._archives.locations or waiter.copy.clock() >= deadline:
-                    return
+        while self._position < revision and (lost := (yield from self._watch(waiter, seconds))):
+            known = archives.read(min(lost.oldest, revision), revision)
+            deadline = deadline or waiter.copy.clock() + ARCHIVE_WAIT
+            if known > self._position:
+                self._position = known
+            elif archives.is_lagging and waiter.copy.clock() < deadline:
                 yield from _pause(waiter, ARCHIVE_POLL)
-            self.known_up_to = self._archives.read(self.known_up_to, revision, self._note)
-            if deadline is None:
-                deadline = waiter.copy.clock() + ARCHIVE_WAIT
+            else:
+                gap = self._position
+                yield from self._watch_after_gap(waiter, revision, seconds)
+                return gap
+        return None
+
+    def _watch_after_gap(self, waiter: Waiter, revision: int, seconds: float) -> Steps[None]:
+        """Read what the node still has (rule 2). A busy one keeps dropping changes, so each try leaves out more."""
+        margin = 0
+        while self._position < revision and (lost := (yield from self._watch(waiter, seconds))):
+            self._position = min(max(lost.oldest, self._position) + margin, revision)
+            margin = 2 * margin + 1
 
     def catch_up(self, waiter: Waiter, seconds: float) -> Steps[None]:
-        """Find the writes since the last call. If they are lost, stop following the keys (rule 2)."""
-        if self.keys and not (yield from self._watch(waiter, seconds)):
+        """Find the changes since the last call. If they are lost, stop following the keys (rule 3)."""
+        if self.keys and (yield from self._watch(waiter, seconds)):
             self.keys.clear()
             logger.warning(
                 "revert can't follow the writes after revision %d, which came during the call: if a key was created "
                 "and deleted again since then, it comes back. To keep more changes, raise Options(history_entries=...)",
-                self.known_up_to,
+                self._position,
             )
 
     def _note(self, change: KeyChange) -> None:
-        if change.kind == "set" and (key := place_of(change)) in self.keys:
-            self.written.setdefault(key, change.revision)
+        if change.revision > self._after and change.kind != "expire" and (key := place_of(change)) in self.keys:
+            self.written[key] = min(change.revision, self.written.get(key, change.revision))
 
-    def _watch(self, waiter: Waiter, seconds: float) -> Steps[bool]:
-        """Read the changes up to the present from the node's memory. Returns False if it no longer has them all."""
+    def _watch(self, waiter: Waiter, seconds: float) -> Steps[HistoryLost | None]:
+        """Read the changes up to the present from the node's memory. Returns the error if it no longer has them all."""
         copy = waiter.copy
         try:
-            with closing(copy.cursor(self._interest, waiter.wake, self.known_up_to)) as cursor:
+            with closing(copy.cursor(self._interest, waiter.wake, self._position)) as cursor:
                 present = (yield from asking(waiter, NOTHING_BUT_ORDER, seconds, linearizable=True)).revision
                 deadline = copy.clock() + max(seconds, ANSWER_TIME)
-                while self.known_up_to < present:
+                while self._position < present:
                     if (found := cursor.read()) is not None:
                         for change in found.changes:
                             self._note(change)
@@ -104,10 +121,10 @@ class Rewrites:
                                 f"{seconds:.3g} s: revert again, with a longer timeout"
                             )
                         yield from _pause(waiter, WATCH_POLL)
-                    self.known_up_to = cursor.revision
-        except HistoryLost:
-            return False
-        return True
+                    self._position = cursor.revision
+        except HistoryLost as error:
+            return error
+        return None
 
 
 def _pause(waiter: Waiter, seconds: float) -> Steps[None]:

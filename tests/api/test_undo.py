@@ -16,6 +16,7 @@ from replidict.api.archive import reverting
 from replidict.api.internals import core_of
 from replidict.fsm.values.codec import decode_key
 from replidict.runtime.progress import no_progress
+from replidict.storage.recovery import survivors
 from tests.support import tiers
 from tests.support.clusters import MAIN_KINDS, QUICK, alone, free_addresses, wait_until
 
@@ -173,25 +174,113 @@ def test_an_undo_waits_for_an_archive_that_lags(tmp_path):
             assert d.revert(past, until=until, skip_changed=True).skipped == 1 and d == {"other": 1}
 
 
-@pytest.mark.parametrize("is_archive_gone", [False, True])
-def test_keys_whose_history_is_unknown_are_not_brought_back(tmp_path, now, is_archive_gone):
-    """Nobody can tell whether they were revoked. The other keys can still be undone."""
+@pytest.fixture
+def renamed(tmp_path, now):
+    """The states before and after a mistake that has renamed a key and deleted another. The history since is lost, and
+    the directory has a restored dict, which has not been opened yet."""
     with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
-        d.update(gone=1, broken=1)
-        with d.transaction() as t:
-            del t["gone"]
-            t["broken"] = 2
-        past, until = now(1), now(2)
-        d["later"] = 1
+        d.update(old=1, revoked=1)
+        d.clear()
+        d["new"] = 1
+        states = now(1), now(3)
+        revoke(d, "unknown")
         d.backup(tmp_path / "backup")
     shutil.rmtree(tmp_path / "d")
-    path = tmp_path / ("elsewhere" if is_archive_gone else "d")
-    ReplicatedDict.restore(tmp_path / "backup", path)
+    ReplicatedDict.restore(tmp_path / "backup", tmp_path / "d")
+    return states
+
+
+@pytest.mark.parametrize("is_archive_gone", [False, True])
+def test_keys_whose_history_is_unknown_come_back_only_on_request(tmp_path, renamed, caplog, is_archive_gone):
+    """Nobody can tell whether they were revoked. To skip them would delete the only copy of a renamed key."""
+    past, until = renamed
+    path = (tmp_path / "d").rename(tmp_path / "elsewhere") if is_archive_gone else tmp_path / "d"
     with ReplicatedDict(path, options=QUICK) as d:
-        with pytest.raises(ValueError, match=r"^1 key may have .*: 'gone'\. .* after revision 2, .* skip_changed=True"):
+        with pytest.raises(
+            ValueError, match=r"after revision 3, .* 2 absent keys .* back regardless, pass skip_changed"
+        ):
             d.revert(past, until=until)
+        assert d == {"new": 1}
         result = d.revert(past, until=until, skip_changed=True)
-        assert result.skipped == 1 and d == {"broken": 1, "later": 1}
+        assert result.skipped == 0 and d == {"old": 1, "revoked": 1}
+    wait_until(lambda: "revert treats some keys as unchanged" in caplog.text, "the warning is logged")
+    assert "during the call" not in caplog.text
+
+
+@pytest.mark.parametrize("options", [replace(QUICK, snapshot_retain=0), FORGETFUL], ids=["watch", "archive"])
+def test_changes_after_a_gap_still_count(tmp_path, renamed, options):
+    """The refusal names both kinds of keys, and a key that is known to be revoked stays deleted."""
+    past, until = renamed
+    with ReplicatedDict(tmp_path / "d", options=options) as d:
+        revoke(d, "revoked")
+        outrun_watches(d)
+        with pytest.raises(ValueError, match=r"^1 key has changed again .*: 'revoked'\. .* 1 absent key .*: 'old'\. "):
+            d.revert(past, until=until)
+        assert d.revert(past, until=until, skip_changed=True).skipped == 1 and d == {"old": 1, "busy": 9}
+
+
+@pytest.mark.slow
+def test_a_client_does_not_wait_for_the_directory_of_an_earlier_cluster(tmp_path, now, monkeypatch):
+    """That directory will never have more. The node's memory still shows the changes since the restore."""
+    monkeypatch.setattr("replidict.calls.rewrites.ARCHIVE_POLL", None)  # a wait would fail
+    with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+        d.update(gone=1, revoked=1)
+        d.clear()
+    ReplicatedDict.restore(tmp_path / "d", tmp_path / "new", address := free_addresses(1)[0])
+    with (
+        ReplicatedDict(tmp_path / "new", address=address, options=QUICK),
+        ReplicatedDict.connect(address, timeout=60) as d,
+    ):
+        revoke(d, "revoked")
+        assert d.revert(now(1), until=now(2), skip_changed=True).skipped == 1 and d == {"gone": 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["d", "archive"])
+def test_a_restore_is_no_gap(tmp_path, source):
+    """The history on both sides is read, although the revision jumps."""
+    with ReplicatedDict(tmp_path / "d", archive=tmp_path / "archive", options=QUICK) as d:
+        d.update(gone=1, before=1, after=1)
+        d.clear()
+        revoke(d, "before")
+    ReplicatedDict.restore(tmp_path / "archive", tmp_path / "new")
+    with ReplicatedDict(tmp_path / "new", archive=tmp_path / "archive", options=FORGETFUL) as d:
+        revoke(d, "after")
+        outrun_watches(d)
+        at = Archive(tmp_path / source).at
+        with pytest.raises(ValueError, match=r"^2 keys have .*: 'before', 'after'\. .* keys alone, pass skip_changed"):
+            d.revert(at(1), until=at(2))
+
+
+@pytest.mark.slow
+def test_a_copy_that_was_restored_as_a_test_is_not_the_history_of_the_dict(tmp_path, monkeypatch):
+    """It uploads to the same archive, but says nothing about the writes that the archive still lacks."""
+    monkeypatch.setattr("replidict.calls.rewrites.ARCHIVE_WAIT", 0)
+    archive = tmp_path / "archive"
+    with ReplicatedDict(tmp_path / "d", address=(address := free_addresses(1)[0]), archive=archive, options=QUICK) as d:
+        d["revoked"] = 1
+        d.clear()
+    past, until = Archive(archive).at(1), Archive(archive).at(2)
+    ReplicatedDict.restore(archive, tmp_path / "test")
+    with ReplicatedDict(tmp_path / "test", archive=archive, options=QUICK) as copy:
+        copy["other"] = 1
+    with ReplicatedDict(tmp_path / "d", address=address, options=QUICK) as node:
+        revoke(node, "revoked")
+        with ReplicatedDict.connect(address, timeout=60) as d, pytest.raises(ValueError, match="unknown whether"):
+            d.revert(past, until=until)
+
+
+@pytest.mark.slow
+def test_a_recovery_is_no_gap(tmp_path, now):
+    """The directory lacks one log entry there, which has changed no key."""
+    with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+        d["gone"] = 1
+        d.clear()
+        revoke(d, "other")
+    with survivors(tmp_path / "d", []) as disks:
+        disks.recover()
+    with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+        assert d.revert(now(1), until=now(2)) == (1, 0, 0) and d == {"gone": 1}
 
 
 def test_another_cluster_gets_the_deleted_keys(d, now, tmp_path):
@@ -211,6 +300,46 @@ def test_a_key_that_expired_before_the_later_state_was_not_written_again(d, now)
     until = now()
     d["later"] = 1
     assert d.revert(now(1), until=until) == (1, 0, 0) and d["k"] == 1
+
+
+@pytest.fixture
+def let_time_pass(monkeypatch):
+    """A function after which a revert takes the time for 1,000 seconds later."""
+    later = SimpleNamespace(time=lambda: time.time() + 1000)
+    return lambda: monkeypatch.setattr("replidict.api.archive.time", later)
+
+
+@pytest.mark.parametrize("options", [QUICK, FORGETFUL], ids=["watch", "archive"])
+def test_keys_come_back_that_have_expired_by_the_ttl_of_the_mistake(tmp_path, now, let_time_pass, options):
+    """The expiry is no later write, but a delete before it is."""
+    with ReplicatedDict(tmp_path / "d", options=options) as d:
+        d.update(expired=1, revoked=1)
+        d.set("revoked", 2, ttl=600)
+        d.set("expired", 2, ttl=0.001)
+        wait_until(lambda: d.revision == 4, "the key is removed")
+        del d["revoked"]
+        outrun_watches(d)
+        let_time_pass()
+        result = d.revert(now(1), until=now(3), skip_changed=True)
+        assert result.skipped == 1 and d == {"expired": 1, "busy": 9} and d.ttl("expired") is None
+
+
+def test_a_key_whose_ttl_was_removed_is_deleted_after_its_deadline(d, now, let_time_pass, caplog):
+    """It would stay for ever. One whose ttl was only extended may be a session in use, so it is named instead."""
+    d.set_many({"stripped": 1, "renewed": 1}, ttl=600)
+    d["stripped"] = 1
+    d.set("renewed", 1, ttl=6000)
+    let_time_pass()
+    assert d.revert(now(1), until=now(3)) == (0, 0, 1) and d == {"renewed": 1}
+    wait_until(lambda: "leaves out 'renewed'" in caplog.text, "the warning is logged")
+
+
+def test_a_key_that_is_deleted_while_it_is_absent_comes_back(d, now):
+    """Such a delete changes nothing, so no history has it. The manual warns of that."""
+    d["k"] = 1
+    d.clear()
+    d.delete("k")
+    assert d.revert(now(1), until=now(2)) == (1, 0, 0)
 
 
 def test_an_undo_works_below_feature_level_8(tmp_path, now):
@@ -241,7 +370,7 @@ def test_a_refusal_names_ten_keys_and_the_total(d, now, dry_run):
         d.revert(now(0), until=until, dry_run=dry_run)
 
 
-def test_keys_that_an_undo_would_not_write_refuse_nothing(d, now, monkeypatch):
+def test_keys_that_an_undo_would_not_write_refuse_nothing(d, now, let_time_pass):
     """A session has expired by itself and was created again, and a running process keeps updating its key."""
     with d.lease(600) as lease:
         d.set("session", 1, ttl=600)
@@ -253,7 +382,7 @@ def test_keys_that_an_undo_would_not_write_refuse_nothing(d, now, monkeypatch):
         until = now()
         d["session"] = 3
         d.set("service", 3, lease=lease)
-        monkeypatch.setattr("replidict.api.archive.time", SimpleNamespace(time=lambda: time.time() + 1000))
+        let_time_pass()
         assert d.revert(past, until=until) == (1, 0, 0) and d == {"session": 3, "service": 3, "k": 1}
 
 
@@ -351,6 +480,7 @@ class Model:
         self.keys.pop(key, None)
         revision = self.d.set(key, 0, ttl=0.001)
         wait_until(lambda: self.d.revision > revision, "the key has expired")
+        return revision
 
     def transact(self, _):
         with self.d.transaction() as t:
@@ -383,10 +513,13 @@ def test_an_undo_does_what_a_plain_model_does(d, now, monkeypatch, seed):
     model.change(16)
     first, before = model.mark()
     model.change(8)
-    last, after = model.mark()
+    short_lived = model.random.sample(Model.KEYS, model.random.randrange(2))  # they expire just after the later state
+    revisions = [model.let_expire(key) for key in short_lived]
+    marked, after = model.mark()
+    last = min([marked, *revisions])
     model.change(4)
     past, until = now(first), now(last)
-    mistaken = [key for key in Model.KEYS if visible(before.get(key)) != visible(after.get(key))]
+    mistaken = [key for key in Model.KEYS if key in short_lived or visible(before.get(key)) != visible(after.get(key))]
 
     def still_to_undo():
         """Return the keys that an undo should write, and those that it should skip."""

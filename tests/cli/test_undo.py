@@ -107,6 +107,27 @@ def test_a_time_after_the_end_of_the_archive(tmp_path):
         assert failed.exit_code == 1 and "--at 1 to go back that far" in failed.stderr and d["k"] == "good"
 
 
+def test_an_undo_until_a_time_after_the_end_of_the_archive(tmp_path):
+    """The archive may lack a part of the mistake, or all of it, so `revert` refuses to report a success."""
+    write(tmp_path / "d", k=1)
+    shutil.copytree(tmp_path / "d", tmp_path / "stale")
+    write(tmp_path / "d", k=None)
+    wait_until(lambda: Archive(tmp_path / "d").at(dt.datetime.now(dt.UTC)).revision == 2, "that second is over")
+    undo = ("--at", 1, "--until", "now", "--node", tmp_path / "d")
+    failed = run("revert", tmp_path / "stale", *undo)
+    assert failed.exit_code == 1 and "give --until 1 to undo only" in failed.stderr and "End time:" in failed.stderr
+    assert "1 added" in run("revert", tmp_path / "d", *undo).stdout
+
+
+def test_the_history_does_not_offer_to_undo_an_expiry(tmp_path):
+    """A key that has expired doesn't come back."""
+    with ReplicatedDict(tmp_path, options=QUICK) as d:
+        d.set("k", 1, ttl=0.001)
+        wait_until(lambda: d.revision == 2, "the key is removed")
+    listed = run("history", tmp_path, "k")
+    assert "expire" in listed.stdout and "Hint" not in listed.stderr
+
+
 def write(path, archive=None, address=None, **items):
     """Run a program that sets these keys, or deletes those whose value is None."""
     with ReplicatedDict(path, archive=archive, address=address, options=QUICK, timeout=120) as d:
