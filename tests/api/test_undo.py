@@ -4,6 +4,7 @@ import asyncio
 import shutil
 import time
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from random import Random
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -18,7 +19,7 @@ from replidict.fsm.values.codec import decode_key
 from replidict.runtime.progress import no_progress
 from replidict.storage.recovery import survivors
 from tests.support import tiers
-from tests.support.clusters import MAIN_KINDS, QUICK, alone, free_addresses, wait_until
+from tests.support.clusters import MAIN_KINDS, QUICK, alone, free_addresses, standing_still, wait_until
 
 
 @pytest.fixture
@@ -51,6 +52,19 @@ def test_only_the_mistake_is_undone(tmp_path, now, kind):
         assert keys.revert(past, until=until, dry_run=True) == (1, 1, 1) and d.revision == revision
         assert asyncio.run(keys.aio.revert(past, until=until)) == (1, 1, 1)
         assert dict(keys) == {"gone": "read", "broken": "read", "new": "read"} and d["outside"] == 1
+
+
+def test_a_time_beyond_the_end_of_a_lagging_archive_is_refused(d, now, tmp_path):
+    """That state may have only a part of the mistake. Its revision says that this part is meant."""
+    d.update(a=1, b=2)
+    del d["a"]
+    with standing_still(d):
+        lagging = Archive(shutil.copytree(tmp_path / "d", tmp_path / "copy"))
+    del d["b"]
+    until = lagging.at(datetime.now(UTC) + timedelta(seconds=2))
+    with pytest.raises(ValueError, match=r"ends at revision 2.*until=archive\.at\(2\)"):
+        d.revert(now(1), until=until)
+    assert not d and d.revert(now(1), until=lagging.at(2)) == (1, 0, 0)
 
 
 LATER_CHANGES = {
