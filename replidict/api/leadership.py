@@ -12,10 +12,10 @@ from typing import Any
 
 from replidict.api.core import DictCore, Unpicklable
 from replidict.api.locks import (
+    LEVEL_POLL,
     Held,
     NamesStillShared,
     acquire,
-    await_own_names,
     is_held,
     keeps_names_shared,
     lock_spec,
@@ -23,6 +23,7 @@ from replidict.api.locks import (
     release,
 )
 from replidict.calls.arguments import check_has_run, check_iterates_nothing
+from replidict.calls.sub_dict_names import shares_names
 from replidict.errors import ClosedError, ReplidictError
 from replidict.local_copy.locks import PREFIX_LEVEL, LockSpec
 from replidict.local_copy.waiting import CTRL_C_GRACE, LEADER_POLL, Steps, ThreadWaiter, Waiter, run, while_led
@@ -92,9 +93,10 @@ def stand(
     except NamesStillShared as error:
         note_error(error)
         logger.warning("run_as_leader(%r) waits, because %s", spec.name, error)
-    yield from await_own_names(waiter.copy, is_stopping)
-    if is_stopping():
-        return None
+    while shares_names(waiter.copy) and waiter.copy.failure is None:
+        if is_stopping():
+            return None
+        yield LEVEL_POLL
     note_error(None)
     return (yield from acquire(waiter, core, spec, seconds=None))
 

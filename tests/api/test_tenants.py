@@ -239,12 +239,14 @@ def test_the_locks_of_a_sub_dict_that_a_token_may_not_read_are_refused(tmp_path)
 
 def test_the_first_lock_after_an_upgrade_waits_for_the_level(tmp_path, monkeypatch, caplog):
     """A node holds the level back after each start. A program that takes a lock at once still starts, instead of
-    failing and beginning that wait again."""
+    failing and beginning that wait again. Its own lock with a long ttl doesn't keep the level down."""
     monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
+    monkeypatch.setattr(feature_level, "LOCKS_POLL", 0.01)
+    monkeypatch.setattr("replidict.api.locks.LEVEL_RENEWAL", 0.0)
     address = free_addresses(1)[0]
     with ReplicatedDict(tmp_path, address=address, options=Options(max_feature_level=7)) as d:
         d["k"] = 1
-    with ReplicatedDict(tmp_path, address=address) as d, ThreadPoolExecutor(1) as thread:
+    with ReplicatedDict(tmp_path, address=address) as d, ThreadPoolExecutor(1) as thread, d.lock("y", ttl=3600):
         lock = d.sub("a/").lock("x")
         acquiring = thread.submit(lock.acquire, blocking=False)
         wait_until(lambda: "the lock 'a/x' waits" in caplog.text or acquiring.done(), "it waits")

@@ -246,11 +246,10 @@ def old_program(*arguments: object, release: str = PREVIOUS) -> Iterator[Callabl
     assert process.returncode == 0
 
 
-def test_programs_of_both_releases_never_hold_the_same_lock(make: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_programs_of_both_releases_never_hold_the_same_lock(make: Nodes) -> None:
     """`sub("a/").lock("x")` is another lock in 1.3.3 than here. So at level 7 it is refused, and a candidate waits. The
     level rises only when the old program's lock has ended, even if that program has lost its connection."""
     make.secret = SECRET
-    monkeypatch.setattr("replidict.api.locks.LEVEL_WAIT", 0.1)
     [address] = own_addresses(1)
     node = make.new(None, address)
     node.use_options(max_feature_level=7)
