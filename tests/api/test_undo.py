@@ -325,7 +325,8 @@ def let_time_pass(monkeypatch):
 
 @pytest.mark.parametrize("options", [QUICK, FORGETFUL], ids=["watch", "archive"])
 def test_keys_come_back_that_have_expired_by_the_ttl_of_the_mistake(tmp_path, now, let_time_pass, options):
-    """The expiry is no later write, but a delete before it is."""
+    """The expiry is no later write, but a delete before it is. An `expire` that has ended a key sooner leaves no trace,
+    so they come back only on request."""
     with ReplicatedDict(tmp_path / "d", options=options) as d:
         d.update(expired=1, revoked=1)
         d.set("revoked", 2, ttl=600)
@@ -334,6 +335,8 @@ def test_keys_come_back_that_have_expired_by_the_ttl_of_the_mistake(tmp_path, no
         del d["revoked"]
         outrun_watches(d)
         let_time_pass()
+        with pytest.raises(ValueError, match=r"1 key has expired.*later call of expire: 'expired'"):
+            d.revert(now(1), until=now(3))
         result = d.revert(now(1), until=now(3), skip_changed=True)
         assert result.skipped == 1 and d == {"expired": 1, "busy": 9} and d.ttl("expired") is None
 

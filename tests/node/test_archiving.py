@@ -23,9 +23,11 @@ from replidict.node import archiving
 from replidict.node.archiving import Archiving
 from replidict.node.cluster import founding_guard
 from replidict.node.lifecycle import node_runner
+from replidict.node.upload_origin import CHECKED
 from replidict.runtime.threads import clock
 from replidict.storage.archive import upload
 from replidict.storage.archive.places import Folder
+from replidict.storage.archive.upload import Uploader
 from tests.support.archives import FragileFolder, Weather, files_in
 from tests.support.clusters import (
     cluster,
@@ -564,3 +566,23 @@ def test_a_former_leader_does_not_take_a_check_of_its_folder_for_a_recovery(prob
     uploader = Mock(expected=1, check_at=-1.0)
     job = Archiving._next_job(Mock(_uploader=uploader, _problem=problem), Mock(may_upload=False))
     assert (job is uploader.check_folder) == is_checked
+
+
+def test_a_short_run_uploads_its_last_write_before_it_checks_a_snapshot(tmp_path, monkeypatch):
+    """The download may outlast the run, as on a slow link after an upgrade."""
+    directory, archive = tmp_path / "d", tmp_path / "archive"
+    with ReplicatedDict(tmp_path / "source") as source:
+        source["k"] = "restored"
+        ReplicatedDict.restore(source.backup(tmp_path / "backup").path, directory)
+    with ReplicatedDict(directory, archive=archive) as d:
+        d["k"] = "first run"
+    (directory / CHECKED).unlink()
+    archived_at_check = []
+    tidied = threading.Event()
+    tidy = Uploader.tidy
+    monkeypatch.setattr(Uploader, "tidy", lambda self: (tidy(self), tidied.set()))
+    monkeypatch.setattr(Uploader, "_check_snapshot", lambda *_: archived_at_check.append(Archive(archive).at()["k"]))
+    with ReplicatedDict(directory, archive=archive) as d:
+        assert tidied.wait(60)
+        d["k"] = "last write"
+    assert archived_at_check == ["last write"]
