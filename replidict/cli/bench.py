@@ -16,7 +16,7 @@ import click
 from replidict.cli.options import Seconds, as_json_option, with_connector
 from replidict.cli.output import UNKNOWN, Failure, print_json, print_table, progress
 from replidict.client.rpc import Client
-from replidict.errors import ReplidictError
+from replidict.errors import AccessDenied, ReplidictError
 from replidict.fsm.values.codec import encode, encode_key
 from replidict.messages import client_messages as msg
 from replidict.options import MiB
@@ -49,6 +49,7 @@ class _Workload:
         }
         self.prefix = f"replidict-bench/{secrets.token_hex(4)}/"
         self.finished = threading.Event()
+        self.has_written = False
 
     def measure(self, operation: str, clients: list[Client], pool: ThreadPoolExecutor, seconds: float) -> Measured:
         """Repeat an operation on all these clients at once, for `seconds`."""
@@ -69,6 +70,7 @@ class _Workload:
         durations: list[float] = []
         while (call_began := time.perf_counter()) < until and not self.finished.is_set():
             self.operations[operation](client, keys[len(durations) % KEYS])
+            self.has_written = True  # the first operation is `set`
             durations.append(time.perf_counter() - call_began)
         return durations
 
@@ -99,7 +101,7 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
         finally:
             workload.finished.set()
             pool.shutdown()  # wait for the threads, because each may still be writing a key
-            _delete_keys(clients[0], workload.prefix)
+            _delete_keys(clients[0], workload.prefix, workload.has_written)
     if as_json:
         results = [each._asdict() for each in measurements]
         print_json({"node": clients[0].address, "seconds": seconds, "size": size, "results": results})
@@ -113,11 +115,13 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
     print_table(["operation", "connections", "per second", "p50", "p99", "longest"], rows)
 
 
-def _delete_keys(client: Client, prefix: str) -> None:
+def _delete_keys(client: Client, prefix: str, has_written: bool) -> None:
     try:
         listed = client.stream(msg.ListKeysRequest, prefix, after=None, limit=msg.PAGE_MAX, linearizable=True)
         for key in [key for part in listed for key in part.keys]:
             client.request(msg.DeleteRequest, key=key)
     except (ReplidictError, KeyboardInterrupt) as error:
+        if isinstance(error, AccessDenied) and not has_written:
+            raise
         advice = f"Keys of the benchmark may be left: run `replidict delete --prefix {prefix}`"
         raise Failure(f"{str(error) or 'interrupted'}. {advice}", UNKNOWN) from error

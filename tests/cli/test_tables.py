@@ -140,7 +140,6 @@ def test_a_row_that_resembles_a_header_is_data(data, rows):
         "user,role\nann,user\nbob,admin\n",
         "access level,user\nuser,ann\n",
         "user,role\n\nann,user\n\nbob,admin\n",
-        "user,role\nbob,admin\n\nann,user\n",
         "role,user\r\r\nuser,ann\r\r\nadmin,bob\r\r\n",
         "Account type,user\nuser,ann\nadmin,1bob\n",
         "user,role\nbob,admin\nann,user\n007,admin\n",
@@ -210,6 +209,9 @@ def test_wrong_json_records_are_refused(node, text, why):
         ("sku,price,n,x\na,1,2,3\n\nprice,sku,stock,y\n4,b,1,4\n", 4),
         ("Sku,A1\nDate,2026-01-01\n,\norder,sku\n1,tea\n2,mug\n", 4),
         ("SKU\n\nsku\nA1\n", 3),
+        ("sku\na\nsku\nb\n", 3),
+        ("Sorted by,sku\n\nsku,price\n\ntea,3\nmug,4\n", 3),
+        ("Sorted by,sku\r\r\n\r\r\nsku,price\r\r\ntea,3\r\r\n", 5),
         ("Sorted by,sku\nname,sku\ntea,007\n", 2),
         ("Sorted by,sku\nName,SKU\ntea,007\n", 2),
         ("sku,count\nsku,3\ntea,4\n", 2),
@@ -279,8 +281,8 @@ def test_a_space_within_a_name_says_nothing_of_the_cells():
 
 
 def test_a_file_may_have_only_keys():
-    """If a CSV file has only the key column, each key gets an empty dict. A copy of the header is left out."""
-    assert read("sku\na\nb\n") == read("sku\na\nsku\nb\n") == {"a": {}, "b": {}}
+    """If a CSV file has only the key column, each key gets an empty dict."""
+    assert read("sku\na\nb\n") == {"a": {}, "b": {}}
 
 
 @pytest.mark.parametrize(

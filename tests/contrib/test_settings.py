@@ -136,6 +136,8 @@ WRONG_URLS = {
     "empty file": ("replidict:data?address=127.0.0.1:7400&peers=&secret_file=", "secret_file"),
     "in the path": (MEMBER.replace("?", "&"), "address"),
     "in a value": (f"{MEMBER}?zone=a", "zone"),
+    "no & before the members": ("replidict:data?zone=ajoin=127.0.0.1:7401", "join would be a part"),
+    "no & before the archive": ("replidict:data?timeout=5archive=memory://u:HIDDEN@a", "archive would be a part"),
     "no & before the secret": ("replidict:data?timeout=5secret=HIDDEN", "secret would be a part"),
 }
 
