@@ -77,7 +77,7 @@ INTERRUPTING = {
     "lock": "with d.lock('l', shared=True) as held: held.on_lost(print)",
     "semaphore": "permits.acquire(); permits.held; permits.release()",
     "lease": "d.lease().revoke()",
-    "loss": "d.break_lock('l', token=d.locks()[0].token) if d.lock('l').acquire() else None",
+    "loss": "d.break_lock('l', token=d.leader('l').token) if d.lock('l').acquire() else None",
     "others": "d.increment('m'); d.expire('m', 9); d.locks(); d.scan(limit=1); d.watch(snapshot=True).close()",
 }
 

@@ -295,16 +295,21 @@ def test_no_thread_to_look_up_a_name(tmp_path: Path, monkeypatch: pytest.MonkeyP
 def held(d: Dict) -> Held:
     """Acquire a lock, and return only its `Held`."""
     lock = d.lock("x")
-    assert lock.acquire()
-    assert lock.held is not None
+    assert acquire_in_a_thread(lock)
     return lock.held
+
+
+def acquire_in_a_thread(lock) -> bool:
+    """Acquire a lock in a thread that then ends, because one that runs would keep the lock and its dict."""
+    in_threads(lock.acquire)
+    return lock.held is not None
 
 
 IN_USE: dict[str, tuple[Callable[[Dict], Any], Callable[[Any], object]]] = {
     "dict": (lambda d: d, lambda d: d.set("a", 1)),
     "watch": (lambda d: d.watch(), lambda watch: watch.next(timeout=0) is None),
-    "lock": (lambda d: d.lock("x"), lambda lock: lock.acquire()),
-    "semaphore": (lambda d: d.semaphore("x", 1), lambda semaphore: semaphore.acquire()),
+    "lock": (lambda d: d.lock("x"), acquire_in_a_thread),
+    "semaphore": (lambda d: d.semaphore("x", 1), acquire_in_a_thread),
     "held lock": (held, lambda held: held.check() is None),
     "lease": (lambda d: d.lease(), lambda lease: lease.check() is None),
     "lock for coroutines": (lambda d: d.aio.lock("x"), lambda lock: asyncio.run(lock.acquire())),

@@ -141,6 +141,7 @@ def test_calls_that_succeed(tmp_path, kind, monkeypatch):
     """Repeating successful calls, from threads and coroutines, makes no container grow in the program or in its
     node."""
     monkeypatch.setattr("replidict.client.remote_reads.RECENT_ROWS", 10)
+    monkeypatch.setattr("replidict.fsm.numbering.DESTROYED_KEPT", 4)
     with ExitStack() as stack:
         how = {"options": SMALL, "timeout": 60}
         security = {"secret": "s" * 32} if kind == "token" else {}
@@ -280,6 +281,8 @@ def test_calls_that_time_out_or_are_cancelled(tmp_path, kind):
         registration._timeout = SHORT
         more = [lambda d, n: registration.update(n), lambda d, n: d.set(name(n), n, fence=held)]
         assert_steady([d, node], partial(fail_repeatedly, d, [*WAITS, *more]))
+        with pytest.raises(ReplidictError, match="nobody has examined its future"):
+            d.close()
 
 
 @pytest.mark.exhaustive

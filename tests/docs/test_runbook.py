@@ -192,7 +192,7 @@ def test_keys_come_back_from_a_backup(machines):
     start_cluster(machines)
     [revision] = re.findall(r"revision (\d+)", a.paste(heading, 1))
     a.run("replidict set hello mistake")
-    placeholders = {"REVISION": revision, "PREFIX": "hello"}
+    placeholders = {"REVISION": revision, "PREFIX": "hello --partial"}
     a.paste(heading, 2, **placeholders)
     assert a.run("replidict get hello") == "mistake\n"
     a.paste(heading, 2, **placeholders, **{"--dry-run": ""})

@@ -109,9 +109,9 @@ def test_a_member_may_name_itself_in_join(tmp_path: Path) -> None:
 
 
 @pytest.mark.exhaustive
-def test_peers_beside_a_cluster_are_told_to_join(tmp_path: Path) -> None:
-    """If a new node is started with `--peer` for a node that already has a cluster, its log and `status` say to use
-    `--join`. With `--join`, the same directory then enters the cluster."""
+def test_peers_beside_a_cluster_are_told_how_to_enter(tmp_path: Path) -> None:
+    """If a new node is started with `--peer` for a node that already has a cluster, its log and `status` say how to
+    add it. With `--join`, the same directory then enters the cluster."""
     with solo(tmp_path) as (_, raft, _):
         port, http = free_ports(2)
         addresses = f"--addr=localhost:{port}", f"--http=:{http}"
@@ -119,8 +119,8 @@ def test_peers_beside_a_cluster_are_told_to_join(tmp_path: Path) -> None:
         with_join = Serve(tmp_path, "new", *addresses, f"--join=localhost:{raft}")
         with killed_at_exit([with_peer, with_join]):
             with_peer.start()
-            wait_until(lambda: f"join=localhost:{raft}" in with_peer.log, "it has found the cluster")
-            assert f"join=localhost:{raft}" in run("status", f"--node=localhost:{port}").stdout
+            wait_until(lambda: f"replidict add localhost:{port}" in with_peer.log, "it has found the cluster")
+            assert f"replidict add localhost:{port}" in run("status", f"--node=localhost:{port}").stdout
             assert with_peer.end(signal.SIGTERM) == 0
             with_join.start()
             wait_until_ready(f"http://localhost:{http}")
