@@ -164,7 +164,13 @@ def test_other_failures_have_other_statuses(d, tmp_path):
 
 def test_options_may_stand_anywhere_before_the_command(d):
     """The `--` is needed only if the command has options. A value of an option is not mistaken for the command."""
-    for line in ("--ttl 5 job true", "job --ttl 5 --shared true", "job --ttl=5 -- true -h", "-- job true -h", "job -h"):
+    for line in (
+        "--ttl 5 job true",
+        "job --ttl 5 --shared true",
+        "job --ttl=5 -- true -h",
+        "-- job true -h",
+        "job --help",
+    ):
         assert run(d, "lock", *line.split()).exit_code == 0, line
 
 
