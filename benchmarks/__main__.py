@@ -17,7 +17,7 @@ if not __package__:
 
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.settings import PEERS, Settings, check_directory, present_peers
-from benchmarks.harness.workload import add_flags, workload_of
+from benchmarks.harness.workload import FLAGS, add_flags, workload_of
 from benchmarks.reports import page
 from benchmarks.reports.machine import describe, file_system, heading
 from benchmarks.reports.picture import FORMATS, draw
@@ -28,7 +28,9 @@ from benchmarks.reports.terminal import labels_of
 from benchmarks.suite import BENCHMARKS
 from benchmarks.support.processes import ROOT, exit_on_signals
 
-DESCRIPTION = "Measure how fast replidict is. Without names, this runs `latency`, which takes under 30 seconds."
+DESCRIPTION = (
+    "Measure how fast replidict is. Without names, this runs `latency` and `calls`, in about a minute."
+)
 
 
 def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
@@ -86,16 +88,17 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         parser.error(f"--picture {found.picture}: must end in {' or '.join(FORMATS)}")
     if found.directory:
         check_directory(parser, found.directory)
-    only_latency = not found.render and [each.name for each in chosen_by(found)] == ["latency"]
-    found.workload = workload_of(parser, found, only_latency=only_latency)
+    if not (found.names or found.all or found.publish or found.render):
+        has_workload = any(getattr(found, flag) is not None for flag in FLAGS)
+        found.names = ["latency"] if has_workload else ["latency", "calls"]
+    found.workload = workload_of(parser, found, only_latency=set(found.names) == {"latency"})
     return found
 
 
 def chosen_by(options: argparse.Namespace) -> list[Benchmark]:
-    if not options.names and (options.all or options.publish):
+    if not options.names:
         return [each for each in BENCHMARKS if each.published]
-    names = options.names or ["latency"]
-    return [each for each in BENCHMARKS if each.name in names]
+    return [each for each in BENCHMARKS if each.name in options.names]
 
 
 def rounds_of(benchmark: Benchmark, options: argparse.Namespace) -> int:

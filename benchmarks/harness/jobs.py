@@ -127,6 +127,17 @@ class Jobs:
         by_thread = [drawn[number::threads] for number in range(threads)]
         return run_threads(operations[kind], by_thread, seconds)
 
+    def calls(self, *, call: str, value_bytes: int, seconds: float) -> dict[str, Any]:
+        """Make one of the calls of `suite/calls.py` again and again, from one thread."""
+        store: Any = self._store
+        operation = store.prepare_call(call, os.urandom(value_bytes))
+        return run_threads(operation, [[call]], seconds)
+
+    def http_put(self, *, value_bytes: int) -> dict[str, str]:
+        """Return the `address`, `method`, `path` and `body` of an HTTP request that stores a value on this node."""
+        store: Any = self._store
+        return dict(store.http_put("put", value_of("text", value_bytes)))
+
     def _draw(self, keys: int, count: int) -> list[str]:
         """Return `count` random keys out of `keys`."""
         return [key_of(number) for number in self._random.choices(range(keys), k=count)]

@@ -7,7 +7,7 @@ from importlib import import_module
 from benchmarks.harness.benchmark import Benchmark
 
 NAMES = (
-    "latency writes sizes reads failover busy copies sessions restart large transactions locks watch prefixes values "
-    "bulk durability idle usage quotas costs"
+    "latency calls writes sizes reads failover busy copies sessions restart large transactions locks watch prefixes "
+    "values bulk durability idle usage quotas costs"
 )
 BENCHMARKS: tuple[Benchmark, ...] = tuple(import_module(f"benchmarks.suite.{name}").BENCHMARK for name in NAMES.split())

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from queue import SimpleQueue
@@ -12,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.support.measure import cycle_for
+from benchmarks.support.measure import Operation, cycle_for
 from benchmarks.support.processes import Failed
 from benchmarks.systems import etcd_wire as wire
 from benchmarks.systems.etcd_pipeline import run_calls
@@ -153,21 +154,46 @@ class Etcd:
             requests.put(None)
 
     def move(self, source: str, target: str) -> int:
-        """Move 1 from one number to another: read both, and write if neither has changed. A conflict returns the new
-        values for the next attempt. Returns the number of attempts."""
-        names = [source.encode(), target.encode()]
+        """Move 1 from one number to another in a transaction. Returns the number of attempts."""
+        return self._transact({source: partial(_plus, -1), target: partial(_plus, 1)})
+
+    def _transact(self, changes: dict[str, Callable[[bytes], bytes]]) -> int:
+        """Read the keys, and write what their functions return if none has changed. A conflict returns the new values
+        for the next attempt. Returns the number of attempts."""
+        names = [key.encode() for key in changes]
         reads = [wire.range_request(name, serializable=True) for name in names]
         response = self._txn(wire.read_request(reads), timeout=TIMEOUT)
         attempts = 0
         while True:
             attempts += 1
             found = wire.read_values(response)
-            changed = zip(names, found, (-1, 1), strict=True)
-            puts = [wire.put_request(name, b"%d" % (int(value or 0) + by)) for name, (value, _), by in changed]
+            changed = zip(names, found, changes.values(), strict=True)
+            puts = [wire.put_request(name, change(value or b"")) for name, (value, _), change in changed]
             unchanged = zip(names, (revision for _, revision in found), strict=True)
             response = self._txn(wire.txn_request(puts, unchanged, otherwise=reads), timeout=TIMEOUT)
             if wire.succeeded(response):
                 return attempts
+
+    def prepare_call(self, call: str, value: bytes) -> Operation:
+        """Return a function that makes one of the calls of `suite/calls.py`. It takes the call's name as its key."""
+        self.set(call, value)
+        lock = self.lock(call)
+
+        def hold_lock(_key: str) -> None:
+            lock.acquire()
+            lock.release()
+
+        operations: dict[str, Operation] = {
+            "write": lambda key: self.set(key, value),
+            "transact": lambda key: self._transact({key: lambda old: old[::-1]}),
+            "lock": hold_lock,
+        }
+        return operations[call]
+
+    def http_put(self, key: str, text: str) -> dict[str, str]:
+        """Return the parts of a request to the JSON gateway that stores a value."""
+        body = msgspec.json.encode({"key": key.encode(), "value": text.encode()})  # bytes become Base64
+        return {"address": self._endpoint, "method": "POST", "path": "/v3/kv/put", "body": body.decode()}
 
     def lock(self, name: str) -> EtcdLock:
         """Return a lock with its own lease. It is not acquired yet."""
@@ -199,6 +225,10 @@ class EtcdLock:
 
     def release(self) -> None:
         self._unlock(wire.unlock_request(self._key), timeout=TIMEOUT)
+
+
+def _plus(amount: int, number: bytes) -> bytes:
+    return b"%d" % (int(number or 0) + amount)
 
 
 def _update_request(pairs: dict[str, Value]) -> bytes:

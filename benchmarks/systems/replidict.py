@@ -6,10 +6,11 @@ from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import Future
 from dataclasses import asdict
+from functools import cached_property
 from time import perf_counter
 from typing import Any
 
-from benchmarks.support.measure import cycle_for, summary
+from benchmarks.support.measure import Operation, cycle_for, summary
 from benchmarks.systems.store import Value
 from replidict import Lock, Options, ReplicatedDict, Transaction
 
@@ -84,6 +85,52 @@ class Replidict:
 
         self.dict.transact(body)
         return runs
+
+    def prepare_call(self, call: str, value: bytes) -> Operation:
+        """Return a function that makes one of the calls of `suite/calls.py`. It takes the call's name as its key."""
+        d: ReplicatedDict[str, Any] = self.dict
+        d[call] = {"increment": 0, "edit": [value]}.get(call, value)
+        lock = d.lock(call)
+        queue = d.queue("calls/")
+
+        def reverse(t: Transaction[str, Any], key: str) -> None:
+            t[key] = t[key][::-1]
+
+        def edit(key: str) -> None:
+            with d.edit(key) as values:
+                values[0] = values[0][::-1]
+
+        def hold_lock(_key: str) -> None:
+            lock.acquire()
+            lock.release()
+
+        def run_job(_key: str) -> None:
+            queue.put(value)
+            queue.get().done()
+
+        operations: dict[str, Operation] = {
+            "write": lambda key: d.set(key, value),
+            "increment": d.increment,
+            "transact": lambda key: d.transact(reverse, key),
+            "edit": edit,
+            "lock": hold_lock,
+            "job": run_job,
+        }
+        return operations[call]
+
+    def http_put(self, key: str, text: str) -> dict[str, str]:
+        """Return the parts of an HTTP request that stores a value."""
+        return {"address": self._http_address, "method": "PUT", "path": f"/kv/{key}", "body": text}
+
+    @cached_property
+    def _http_address(self) -> str:
+        """Serve the dict as `replidict serve` does, until this process ends."""
+        from replidict.http import app, server  # they need an extra
+
+        bound = server.listening(":0")
+        server.HttpServer(app.application(self.dict, None), bound, Options()).start()
+        host, port = bound.getsockname()
+        return f"{host}:{port}"
 
     def lock(self, name: str) -> Lock:
         """Return a lock that is not acquired yet."""

@@ -29,7 +29,7 @@ from benchmarks.harness.settings import Settings, complaints
 from benchmarks.reports import machine, page, picture
 from benchmarks.reports.results import ANY, Caveat, Note, Result, Row, load, medians
 from benchmarks.reports.terminal import plain
-from benchmarks.suite import BENCHMARKS, latency
+from benchmarks.suite import BENCHMARKS, calls, latency
 from benchmarks.suite.latency import timed
 from benchmarks.suite.locks import between
 from benchmarks.support.measure import percentile, run_threads
@@ -68,14 +68,14 @@ sys.path[:] = [each for each in sys.path if os.path.realpath(each) != {root!r}]
 """A `sitecustomize` that undoes an editable install, which puts the repository on the path of every Python process."""
 
 
-def test_without_names_it_prints_the_latency_of_writes(tmp_path: Path) -> None:
-    """`python -m benchmarks` without arguments prints a table of latencies that fits 80 columns, and needs neither
+def test_make_bench_prints_the_latency_of_writes(tmp_path: Path) -> None:
+    """`python -m benchmarks latency` prints a table of latencies that fits 80 columns, and needs neither
     Linux nor optional packages. Progress goes to stderr, and no files are left.
     """
     (tmp_path / "sitecustomize.py").write_text(LIKE_A_MAC)
     files = tmp_path / "files"
     files.mkdir()
-    command = [sys.executable, "-m", "benchmarks", "--quick", "--directory", str(files)]
+    command = [sys.executable, "-m", "benchmarks", "latency", "--quick", "--directory", str(files)]
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -96,6 +96,23 @@ def test_without_names_it_prints_the_latency_of_writes(tmp_path: Path) -> None:
     assert "left out" not in done.stdout
     assert "round 1 of 1" in done.stderr
     assert list(files.iterdir()) == []
+
+
+def test_each_everyday_call_is_timed_beside_a_write(tmp_path: Path) -> None:
+    """`calls` has a figure for each call, place and size of value, and none of its calls fails. etcd takes part with
+    the calls that it has, if it is installed."""
+    peers = () if etcd.missing() else ("etcd",)
+    found = list(calls.measure(Settings(tmp_path, quick=True, peers=peers)))
+    assert [each for each in found if isinstance(each, Caveat)] == []
+    rows = [each for each in found if isinstance(each, Row)]
+    places = ["leader", "follower"]
+    assert {(row.system, *row.case.values()) for row in rows} == {
+        *product(["replidict"], ["write", "transact", "edit", "job", "PUT over HTTP"], [100, 65_536], places),
+        *product(["replidict"], ["increment", "lock"], [ANY], places),
+        *product(peers, ["write", "transact", "PUT over HTTP"], [100, 65_536], places),
+        *product(peers, ["lock"], [ANY], places),
+    }
+    assert all(row.figures["p50 / write"] > 0 for row in rows)
 
 
 def test_the_folder_runs_from_anywhere_without_an_editable_install(tmp_path: Path) -> None:
@@ -244,14 +261,15 @@ def test_failed_writes_give_no_latency() -> None:
 
 
 def test_the_long_suite_runs_only_when_asked() -> None:
-    """By default only `latency` runs. `--all` and `--publish` choose all published benchmarks, unless
-    some are named.
+    """By default only the two short benchmarks run, and a flag of `latency` chooses that one. `--all` and `--publish`
+    choose all published benchmarks, unless some are named.
     """
 
     def names(*argv: str) -> list[str]:
         return [each.name for each in chosen_by(arguments(argv))]
 
-    assert names() == names("latency") == ["latency"]
+    assert names() == ["latency", "calls"]
+    assert names("latency") == names("--nodes", "5") == ["latency"]
     assert names("--all") == names("--publish") == [each.name for each in BENCHMARKS if each.published]
     assert names("transactions") == names("--publish", "transactions") == ["transactions"]
 
