@@ -40,6 +40,7 @@ async def listen(room: Room) -> list[str]:
 async def open_the_door(room: Room, held: Held) -> None:
     """Runs on one node of the cluster. `fence` refuses the write if that node is no longer the leader."""
     await room.set("door", "open", fence=held)
+    await asyncio.Event().wait()  # until this task is cancelled; returning would make the next node the leader
 
 
 async def main(rooms: list[Room]) -> None:

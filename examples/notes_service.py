@@ -39,8 +39,9 @@ mcp = FastMCP("Notes", session_state_store=ReplidictStore(d), providers=[Session
 async def note(text: str, session_id: SessionId) -> list[str]:
     """Add a note to the session, and return all of its notes."""
     session = await get_session(session_id)
-    notes = [*await session.get("notes", []), text]
-    await session.set("notes", notes)
+    async with d.aio.lock(f"notes/{session_id}"):  # an agent may make several calls at once
+        notes = [*await session.get("notes", []), text]
+        await session.set("notes", notes)
     return notes
 
 

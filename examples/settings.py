@@ -1,7 +1,7 @@
 """Settings that all machines share. They change rarely, and reading them is as fast as reading a dict.
 
 A plain read uses this node's own copy, so a service has its settings even if the network fails. Use `max_staleness` for
-the few settings that must not be old, `compare_and_set` where several people edit, and a watch for code that must run
+the few settings that must not be old, a transaction where several people edit, and a watch for code that must run
 when a setting changes.
 """
 
@@ -17,7 +17,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parent.parent))  # for `python examples/settings.py`
 
 from examples.local import Dict, three_nodes
-from replidict import ReadTimeout, Watch
+from replidict import ReadTimeout, Transaction, Watch
 
 DEFAULTS = {"log_level": "INFO", "max_upload_mb": 20, "maintenance": False}
 
@@ -38,7 +38,14 @@ def in_maintenance(d: Dict) -> bool:
 
 def edit(d: Dict, name: str, old: Any, new: Any) -> bool:
     """Change a setting, unless someone else has changed it since `old` was shown to the user."""
-    return d.compare_and_set(name, old, new)
+
+    def change(t: Transaction[Any, Any]) -> bool:
+        if t.get(name, DEFAULTS[name]) != old:
+            return False
+        t[name] = new
+        return True
+
+    return d.transact(change)
 
 
 def reload_on_change(d: Dict, apply: Callable[[str, Any], object]) -> Watch[Any, Any]:
@@ -50,7 +57,8 @@ def reload_on_change(d: Dict, apply: Callable[[str, Any], object]) -> Watch[Any,
             # A snapshot has all keys, so settings that are missing in it have their defaults.
             settings = dict(DEFAULTS) if change.kind == "snapshot" else {}
             for event in change.events:
-                settings[event.key] = event.value if event.kind == "set" else DEFAULTS[event.key]
+                if event.key in DEFAULTS:  # the dict may have other keys
+                    settings[event.key] = event.value if event.kind == "set" else DEFAULTS[event.key]
             for name, value in settings.items():
                 apply(name, value)
 

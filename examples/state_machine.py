@@ -69,11 +69,14 @@ class Replica:
 
     def _compact(self) -> None:
         def store_if_newer(t: Transaction[str, Any]) -> None:
-            if t.get("compacted", 0) < self._applied:
-                t["compacted"] = self._applied
+            if "snapshot" not in t or t["snapshot"][0] < self._applied:
                 t["snapshot"] = (self._applied, self._results, self._machine.snapshot())
 
-        self._d.transact(store_if_newer)
+        def mark_compacted(t: Transaction[str, Any]) -> None:
+            t["compacted"] = max(t.get("compacted", 0), self._applied)
+
+        self._d.transact(store_if_newer)  # alone, because a transaction with several writes holds only 1 MiB
+        self._d.transact(mark_compacted)
         self._d.delete_many([f"log/{number:016}" for number, _ in self._log.read() if number <= self._applied])
 
 

@@ -7,6 +7,7 @@ block is never used. So the numbers of a process are unique and ascending, but h
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
@@ -15,7 +16,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parent.parent))  # for `python examples/unique_ids.py`
 
 from examples.local import Dict, three_nodes
-from replidict import NotCommitted, OutcomeUnknown
+from replidict import AccessDenied, DictFull, DiskFull, NotCommitted, OutcomeUnknown, RemovedError
 
 
 def take_block(d: Dict, name: str, size: int) -> range:
@@ -23,9 +24,12 @@ def take_block(d: Dict, name: str, size: int) -> range:
     while True:
         try:
             end = int(d.increment(name, size))
+        except (AccessDenied, DictFull, DiskFull, RemovedError):
+            raise  # these are `NotCommitted`, too, but a retry doesn't help
         except (NotCommitted, OutcomeUnknown):
-            continue  # take another block; if this one was taken after all, its numbers are never used
-        return range(end - size, end)
+            time.sleep(0.5)  # then take another block; if this one was taken after all, its numbers are never used
+        else:
+            return range(end - size, end)
 
 
 def unique_ids(d: Dict, name: str, block: int = 1000) -> Iterator[int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
@@ -16,8 +17,12 @@ from typing import Any
 
 import pytest
 
-from examples.settings import DEFAULTS, reload_on_change
-from replidict import Options, ReplicatedDict
+from examples import chat
+from examples.local import three_nodes
+from examples.settings import DEFAULTS, edit, reload_on_change
+from examples.unique_ids import take_block
+from replidict import AccessDenied, DictFull, DiskFull, Options, OutcomeUnknown, ReplicatedDict
+from replidict.testing import fail_next
 from tests.support.clusters import wait_until
 from tests.support.processes import command_lines
 
@@ -170,6 +175,47 @@ def test_settings_whose_deletion_was_missed(tmp_path: Path) -> None:
             d["log_level"] = "INFO"
             go_on.set()
             wait_until(lambda: applied == DEFAULTS, "all have their defaults")
+
+
+def test_settings_ignore_the_other_keys_of_the_dict(d) -> None:
+    """Other keys are not applied as settings, and deleting one doesn't end the watcher."""
+    applied: dict[str, Any] = {}
+    d["session/1"] = "before"
+    with reload_on_change(d, applied.__setitem__):
+        d["session/2"] = "after"
+        del d["session/1"]
+        d["log_level"] = "ERROR"
+        wait_until(lambda: applied.get("log_level") == "ERROR", "it was applied")
+    assert applied == DEFAULTS | {"log_level": "ERROR"}
+
+
+def test_a_setting_that_has_its_default_can_be_edited(d) -> None:
+    """The key of such a setting is absent, but the editor has seen the default."""
+    assert not edit(d, "max_upload_mb", 50, 10)
+    assert edit(d, "max_upload_mb", DEFAULTS["max_upload_mb"], 80)
+    assert d["max_upload_mb"] == 80
+
+
+@pytest.mark.parametrize("error", [DictFull, DiskFull, AccessDenied])
+def test_a_block_of_ids_is_refused_if_no_retry_can_help(d, error) -> None:
+    """The caller gets the error."""
+    fail_next(d, error)
+    with pytest.raises(error):
+        take_block(d, "ids", 10)
+
+
+def test_a_block_of_ids_with_an_unknown_outcome_is_never_used(d) -> None:
+    """The caller gets the next block."""
+    fail_next(d, OutcomeUnknown, applied=True)
+    assert take_block(d, "ids", 10) == range(10, 20)
+
+
+def test_one_node_opens_the_door_of_the_chat() -> None:
+    """The doorkeeper stays the leader, so that the other nodes don't take their turns."""
+    with three_nodes() as nodes, nodes[0].watch("door") as watch:
+        asyncio.run(chat.main([node.aio for node in nodes]))
+        assert watch.next(0) is not None
+        assert watch.next(0) is None
 
 
 @pytest.mark.exhaustive

@@ -108,6 +108,24 @@ async def kill_each(hosts: list[Host]) -> Counter[str]:
     return load.greeted
 
 
+async def note_at_once(hosts: list[Host]) -> list[str]:
+    """Add two notes on each host at the same time, all to one session. Returns its notes."""
+    session, _ = await note(hosts[0].web, "first")
+    await asyncio.gather(*(note(host.web, "parallel", session) for host in hosts * 2))
+    _, notes = await note(hosts[0].web, "last", session)
+    return notes
+
+
+@pytest.mark.exhaustive
+def test_parallel_notes_are_all_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Calls of one session take turns, on whichever hosts they arrive."""
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    with three_hosts("examples.notes_service:app") as hosts:
+        for host in hosts:
+            ask(host.web, "GET", "/openapi.json")
+        assert asyncio.run(note_at_once(hosts)) == ["first", *["parallel"] * 6, "last"]
+
+
 @pytest.mark.exhaustive
 def test_no_host_is_missed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     """The notes service works on three hosts under load. Whichever host is killed, no user is greeted more often than

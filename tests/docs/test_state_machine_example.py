@@ -44,6 +44,15 @@ def test_the_log_stays_short(single):
     assert Replica(single, "new", Tickets()).read() == list(range(10))
 
 
+def test_a_snapshot_may_be_as_large_as_a_value(single):
+    """A state of 3 MB is stored, although a transaction of several writes could not hold it."""
+    replica = Replica(single, "old", Tickets(), max_log=1)
+    buyers = [letter * 1_000_000 for letter in "abc"] + ["d"]
+    for buyer in buyers:
+        replica.execute(buyer)
+    assert Replica(single, "new", Tickets()).read() == buyers
+
+
 def test_a_caller_gets_its_result_even_if_its_command_is_compacted_first(single, monkeypatch):
     """`execute` returns its command's result even if another replica compacts the log before the command is applied
     here.
