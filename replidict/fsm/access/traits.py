@@ -18,21 +18,24 @@ class Traits:
     the members of a cluster diverge.
     """
 
+    level: int
+    """The feature level that the cluster must have reached before the operation is proposed."""
+
     words: str
     """How `replidict inspect` shows the operation: a format string whose placeholders are its fields."""
 
     touches: Callable[[Any], Iterable[Touch]]
     """Returns the keys, queues, streams and locks for which a token needs the rights. See the module `touches`."""
 
-    uses: tuple[Literal["session", "lease", "leases", "request"], ...]
+    uses: tuple[Literal["session", "lease", "leases", "request"], ...] = ()
     """The fields that hold the ids of sessions, leases and requests. A token may use only its own. A request is for
     the lock that the operation touches, or else for a job."""
 
-    opens: tuple[Literal["lease", "request", "series"], ...]
+    opens: tuple[Literal["lease", "request", "series"], ...] = ()
     """What the operation may create: its `lease`, its `request`, or the queues and streams that it touches. A token may
     have only so many of each, and a partial copy is sent the state of its leases and requests."""
 
-    is_write: bool
+    is_write: bool = True
     """Whether the operation is a program's change to keys, jobs or tokens, which `fail_next` can make fail. False if it
     only manages sessions, leases, locks or attempts at jobs."""
 
