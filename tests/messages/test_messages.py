@@ -248,11 +248,3 @@ def test_fields_that_an_older_release_leaves_out_keep_their_meaning() -> None:
                 found[f"{module.rpartition('.')[2]}.{name}"] = " ".join(optional_fields(kind))
     rows = [row.split() for row in re.split(r"\n    (?=\w)", WHEN_LEFT_OUT.strip())]
     assert found == {name: " ".join(fields) for name, *fields in rows}
-
-
-def test_a_voter_before_1_2_0_does_not_claim_to_know_its_disk() -> None:
-    """Its fitness lacks `just_started`. If that were read as False, a voter that has timed no commit yet would seem to
-    have the fastest disk, and the leader would hand over to it."""
-    fitness_of_1_1_0 = [1, 0.0, True, 2, 0]
-    reply = peer_messages.decode(msgspec.msgpack.encode([4, 3, True, 7, 0, 0.0, None, False, False, fitness_of_1_1_0]))
-    assert reply.fitness.just_started is None

@@ -29,7 +29,7 @@ class Follower(NamedTuple):
     priority: int = 1
     delay: float = 0.001
     links: int = 2
-    just_started: bool | None = False  # None if its release is older than 1.2.0
+    just_started: bool = False
 
 
 EQUAL = Follower()
@@ -102,8 +102,6 @@ SITUATIONS = [
         {5: ("b", PRIORITY)},
     ),
     Situation("the leader's program computes", {2: dict(a=STARTED, b=None, **BUSY)}, {5: ("a", GIL)}),
-    Situation("it runs 1.1.0", {0: ALL_SLOW, 2: dict(a=Follower(delay=0, just_started=None))}, {}),
-    Situation("it runs 1.1.0, and is fast", {0: ALL_SLOW, 2: dict(a=Follower(just_started=None))}, {5: ("a", DISK)}),
 
     # A leader that has just started, and has made two commits
     Situation("the others have the same disk", {0: ALL_SLOW, 0.5: commits()}, {}),
