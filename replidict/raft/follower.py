@@ -14,6 +14,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from math import inf
 
 from replidict.messages.peer_messages import AppendEntries, AppendReply, CommitTo, DigestAt
@@ -27,24 +28,18 @@ from replidict.raft.replicated_log import ReplicatedLog
 from replidict.raft.state import RaftState
 
 
+@dataclass(eq=False, repr=False)
 class Follower:
     """The follower's part: handles the entries and commit indices that the leader sends."""
 
-    def __init__(
-        self,
-        state: RaftState,
-        outbox: Outbox,
-        log: ReplicatedLog,
-        elections: Elections,
-        on_leader_message: Callable[[AppendEntries], None],
-        digest_comparison: DigestComparison,
-    ) -> None:
-        self._state = state
-        self._outbox = outbox
-        self._log = log
-        self._elections = elections
-        self._on_leader_message = on_leader_message
-        self._digest_comparison = digest_comparison
+    _state: RaftState
+    _outbox: Outbox
+    _log: ReplicatedLog
+    _elections: Elections
+    _on_leader_message: Callable[[AppendEntries], None]
+    _digest_comparison: DigestComparison
+
+    def __post_init__(self) -> None:
         # This log matches that of the leader of `_verified_term`, up to `_verified_index` (rule 2).
         self._verified_term = 0
         self._verified_index = 0
