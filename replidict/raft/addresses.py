@@ -57,10 +57,6 @@ class Addresses:
 
     # -- addresses (rule 2) -------------------------------------------------------------------------------------------
 
-    def on_connecting(self, peer: Peer, address: str) -> None:
-        """Record the address of a peer whose connection is about to be reported."""
-        self._record(peer, peer.process.node_id, address)
-
     def found(self, node_id: str, address: str) -> None:
         """Record the address at which the member with this id was found, unless the member is connected."""
         state = self._state
@@ -69,9 +65,9 @@ class Addresses:
             return
         peer = state.peers.get(name)
         if peer is not None and not peer.connected:
-            self._record(peer, node_id, address)
+            self.record(peer, node_id, address)
 
-    def _record(self, peer: Peer, node_id: str, address: str) -> None:
+    def record(self, peer: Peer, node_id: str, address: str) -> None:
         """Store the address at which a member was just seen, and log it if the member has moved.
 
         An unchanged address is stored again if `RaftState.shown` gives it to another member that was also seen there,

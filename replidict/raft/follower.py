@@ -54,7 +54,9 @@ class Follower:
         AppendEntries). The message and the answer also carry each side's reports on time, disk space and digests."""
         state = self._state
         if message.term < state.term:
-            self._refuse_old_leader(peer, message)
+            # The term in the refusal makes the old leader step down.
+            refusal = AppendReply(term=state.term, success=False, match_index=0, round=message.round)
+            self._outbox.send_after_commit(peer, refusal)
             return
         self._elections.follow(peer, message.term)
 
@@ -94,11 +96,6 @@ class Follower:
                 fitness=state.fitness,
             )
         self._outbox.send_after_commit(peer, reply)
-
-    def _refuse_old_leader(self, peer: Peer, message: AppendEntries) -> None:
-        """Tell the leader of an earlier term the current one, so that it steps down."""
-        refusal = AppendReply(term=self._state.term, success=False, match_index=0, round=message.round)
-        self._outbox.send_after_commit(peer, refusal)
 
     def _rejection(self, message: AppendEntries, digest: DigestAt | None, disk_full: bool) -> AppendReply:
         """Return the reply to entries that don't continue this log. It tells the leader from where to resend."""
