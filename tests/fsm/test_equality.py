@@ -262,7 +262,7 @@ def test_a_huge_int_is_not_converted_to_be_compared_with_another_number(monkeypa
     """`equal` finds that a huge int differs from a Decimal without converting the int. The conversion takes quadratic
     time, which would be minutes for these 3 MB, on every member.
     """
-    monkeypatch.delattr(equality, "_as_decimal")  # any conversion now fails
+    monkeypatch.delattr(equality, "to_decimal")  # any conversion now fails
     for other in Decimal("1.5"), Decimal("1e7000000"):
         assert not equal(encode(10 << 24_000_000), encode(other))
 

@@ -83,10 +83,16 @@ def digits(number: int) -> str:
     less than quadratic time."""
     if number.bit_length() <= MAX_INT_BITS:
         return str(number)
+    return str(to_decimal(number))
+
+
+def to_decimal(number: int | Decimal) -> Decimal:
+    """Like `Decimal(number)`, which takes quadratic time for an int."""
+    if isinstance(number, Decimal):
+        return number
     exact = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN, traps=[Inexact])
     with localcontext(exact):
-        text = str(_decimal(abs(number), number.bit_length(), cache(Decimal(2).__pow__)))
-    return text if number > 0 else f"-{text}"
+        return _decimal(number, number.bit_length(), cache(Decimal(2).__pow__))
 
 
 def _decimal(number: int, bits: int, power: Callable[[int], Decimal]) -> Decimal:
