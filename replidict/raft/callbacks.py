@@ -42,8 +42,11 @@ class Callbacks:
         self._callbacks: dict[str, _Callback] = {}
 
     def obstacle(self, address: str, node_id: str) -> str | None:
-        """Return None if a recent call to `address` has reached the node with this id. Otherwise begin a call if one is
-        due, and return why the node must ask again, as the end of a sentence that begins with "The leader"."""
+        """Check that the node with this id really runs at `address`, by connecting to it in the background.
+
+        Returns None if a recent call has reached that node. Otherwise begins a call if one is due, and returns why the
+        node must ask again, as the end of a sentence that begins with "The leader".
+        """
         now = self._clock()
         self._forget_old_calls(now)
         callback = self._callbacks.get(address)
@@ -73,7 +76,7 @@ class Callbacks:
 
 
 def still_running(address: str) -> str:
-    """Return why a node can't replace the member at its address yet."""
+    """Return the message for a node that asks for the address of a member that is still running."""
     return (
         f"{address} is a member already, and that node is running, or was a moment ago. This node replaces it once it "
         "has stopped. If both are meant to run, give each its own address"
@@ -81,5 +84,5 @@ def still_running(address: str) -> str:
 
 
 def being_replaced(address: str, leader: str, activity: str) -> str:
-    """Return what the leader is doing to replace the member at a node's address."""
+    """Return the message for a node that waits while the leader replaces the member at its address."""
     return f"{address} is a member already, with another disk than this node's. The leader {leader} {activity}"

@@ -125,7 +125,7 @@ class MemberSet:
             autopilot=None if self.autopilot is None else self.autopilot.without(address),
         )
 
-    def freeing(self, name: str, node_id: str | None) -> Self:
+    def with_name_freed(self, name: str, node_id: str | None) -> Self:
         """Return a copy of this configuration in which `name` is free for the joining node `node_id`.
 
         Only the list of forgotten members changes: those that were removed for being silent, and may come back. The

@@ -207,17 +207,17 @@ class SlowLinks:
             self._outbox.answer(peer, connection, LinksTried(self._state.term, request.request_id, passed))
 
         if request.within > self._slowest_commit():
-            self._try(request, REPEATS, report)
+            self._run_rounds(request, REPEATS, report)
         else:  # this node's disk alone would use up the time, so a test would only add to the load
             report(False)
 
-    def _try(self, request: TryLinks, repeats: int, report: Callable[[bool], None]) -> None:
+    def _run_rounds(self, request: TryLinks, repeats: int, report: Callable[[bool], None]) -> None:
         """Run up to `repeats` rounds of a test, one after another. Calls `report` once: with False as soon as a round
         has failed, or with True when all have passed."""
 
         def on_round(passed: bool) -> None:
             if passed and repeats > 1:
-                self._try(request, repeats - 1, report)
+                self._run_rounds(request, repeats - 1, report)
             else:
                 report(passed)
 

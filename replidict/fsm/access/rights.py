@@ -62,7 +62,7 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
         """Raise `AccessDenied` unless the token may do all of this."""
         for touch in touches:
             if not self.allows(touch):
-                raise MissingRight(f"the token {self.name!r} may not {_described(touch)}")
+                raise MissingRight(f"the token {self.name!r} may not {_describe(touch)}")
 
     def may_read(self, key: Hashable) -> bool:
         """Whether the token may read a key or, for a str, everything that begins with it."""
@@ -106,7 +106,7 @@ def outermost(prefixes: Iterable[str]) -> tuple[str, ...]:
     return tuple(result)
 
 
-def _described(touch: Touch) -> str:
+def _describe(touch: Touch) -> str:
     """Describe an access for an error message, as the words that follow "the token may not"."""
     kind, name, writes = touch
     verb = "write" if writes else "read"

@@ -53,7 +53,7 @@ def a_counter_keeps_its_time() -> Replacements:
     """Each increment with a ttl replaces the ttl of the key."""
 
     def increment(self: StateMachine, op: cmd.IncrementExpiring) -> cmd.Result:
-        return self._expiring(cmd.Expiring(cmd.Increment(op.key, op.by, op.default), op.ttl_ms, None))  # type: ignore[arg-type]
+        return self._perform_expiring(cmd.Expiring(cmd.Increment(op.key, op.by, op.default), op.ttl_ms, None))  # type: ignore[arg-type]
 
     yield state_machine, "_PERFORM", state_machine._PERFORM | {cmd.IncrementExpiring: increment}
 

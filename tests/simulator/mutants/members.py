@@ -24,8 +24,8 @@ def one_change_at_a_time() -> Replacements:
         why = original(self)
         return None if why == "another membership change is in progress" else why
 
-    original = reconfiguration.Reconfiguration._not_now
-    yield reconfiguration.Reconfiguration, "_not_now", not_now
+    original = reconfiguration.Reconfiguration._why_not_now
+    yield reconfiguration.Reconfiguration, "_why_not_now", not_now
 
 
 @mutant("thesis 4.1, 2015", 100, changing=True)
@@ -37,8 +37,8 @@ def change_in_a_term_of_ones_own() -> Replacements:
         why = original(self)
         return None if why == "the leader has only just been elected" else why
 
-    original = reconfiguration.Reconfiguration._not_now
-    yield reconfiguration.Reconfiguration, "_not_now", not_now
+    original = reconfiguration.Reconfiguration._why_not_now
+    yield reconfiguration.Reconfiguration, "_why_not_now", not_now
 
 
 @mutant("thesis 4.1", 25, changing=True)
@@ -132,8 +132,8 @@ def learners_first() -> Replacements:
             return wanted
         return replace(wanted, voters=wanted.voters | {change.address}, learners=wanted.learners - {change.address})
 
-    original = reconfiguration.Reconfiguration._added
-    yield reconfiguration.Reconfiguration, "_added", added
+    original = reconfiguration.Reconfiguration._plan_addition
+    yield reconfiguration.Reconfiguration, "_plan_addition", added
 
 
 @mutant("thesis 4.2.2", 50, changing=True)
@@ -147,8 +147,8 @@ def hand_over_before_leaving() -> Replacements:
             return original(self, change)
         return replace(members, voters=members.voters - {address})
 
-    original = reconfiguration.Reconfiguration._removed
-    yield reconfiguration.Reconfiguration, "_removed", removed
+    original = reconfiguration.Reconfiguration._plan_removal
+    yield reconfiguration.Reconfiguration, "_plan_removal", removed
 
 
 @mutant("thesis 4.1", scenario=member_scenarios.who_is_let_go_takes_it_back, nodes=5)
@@ -230,8 +230,8 @@ def count_who_has_answered() -> Replacements:
             self._replication.rounds.answered.setdefault(peer, 1)
         return original(self, voters)
 
-    original = reconfiguration.Reconfiguration._missing
-    yield reconfiguration.Reconfiguration, "_missing", missing
+    original = reconfiguration.Reconfiguration._missing_for_majority
+    yield reconfiguration.Reconfiguration, "_missing_for_majority", missing
 
 
 @mutant("thesis 6.4", scenario=member_scenarios.a_read_while_the_cluster_shrinks)

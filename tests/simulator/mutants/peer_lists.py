@@ -73,13 +73,13 @@ def an_unknown_founder_is_replaced() -> Replacements:
 
 def _without_in_place(is_affected):
     """Make the leader take some requests of nodes with `peers=` for those of nodes with `join=`."""
-    original = Reconfiguration._added
+    original = Reconfiguration._plan_addition
 
     def added(self, change):
         is_in_place = change.in_place and not is_affected(self._state.members, change)
         return original(self, structs.replace(change, in_place=is_in_place))
 
-    return Reconfiguration, "_added", added
+    return Reconfiguration, "_plan_addition", added
 
 
 @mutant("reconfiguration 7", scenario=scenarios.a_removed_node_stays_out)

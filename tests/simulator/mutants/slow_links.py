@@ -175,7 +175,7 @@ def one_late_answer_is_no_slow_link() -> Replacements:
 @mutant("slow links 3", scenario=scenarios.all_members_are_far_apart)
 def the_successor_must_be_faster() -> Replacements:
     """Leadership moves between members that are equally far apart."""
-    yield SlowLinks, "_try", lambda self, request, repeats, report: report(True)
+    yield SlowLinks, "_run_rounds", lambda self, request, repeats, report: report(True)
 
 
 @mutant("slow links 3", scenario=scenarios.all_links_are_overloaded)
