@@ -14,7 +14,7 @@ from replidict.api.transact import Attempts
 from replidict.calls.keyspace import Keyspace
 from replidict.calls.read_set import FEW_KEYS, Changed, ReadSet
 from replidict.calls.remote_read_set import RemoteReadSet
-from replidict.fsm.key_map import Hiding, KeyMap
+from replidict.fsm.key_map import KeyMap, UnexpiredMap
 from replidict.local_copy.key_ranges import TRIES
 from replidict.local_copy.watch_history import MIRRORED_ENTRIES
 from tests.support.clusters import QUICK, alone, cluster, emptied, opener_for, standing_still, wait_until
@@ -179,7 +179,7 @@ def test_expired_keys_that_come_back_count_as_changed(replidict_dict, read, earl
     d.update({"e/1": 1, "e/2": 2})
     machine = copy_of(d).machine
     # Hide both keys from readers, as if they had expired.
-    machine.readable = Hiding(machine.items, ["e/1", "e/2"])
+    machine.readable = UnexpiredMap(machine.items, ["e/1", "e/2"])
     with pytest.raises(TransactionConflict, match="'e/1' changed"), d.transaction() as t:
         # With many `earlier` reads, the transaction checks the history instead of comparing each key.
         assert not any(map(t.get, [*range(earlier), "e/1"]))
