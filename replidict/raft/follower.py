@@ -14,6 +14,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from math import inf
 
 from replidict.messages.peer_messages import AppendEntries, AppendReply, CommitTo, DigestAt
@@ -27,24 +28,18 @@ from replidict.raft.replicated_log import ReplicatedLog
 from replidict.raft.state import RaftState
 
 
+@dataclass(eq=False, repr=False)
 class Follower:
     """The follower's part: handles the entries and commit indices that the leader sends."""
 
-    def __init__(
-        self,
-        state: RaftState,
-        outbox: Outbox,
-        log: ReplicatedLog,
-        elections: Elections,
-        on_leader_message: Callable[[AppendEntries], None],
-        digest_comparison: DigestComparison,
-    ) -> None:
-        self._state = state
-        self._outbox = outbox
-        self._log = log
-        self._elections = elections
-        self._on_leader_message = on_leader_message
-        self._digest_comparison = digest_comparison
+    _state: RaftState
+    _outbox: Outbox
+    _log: ReplicatedLog
+    _elections: Elections
+    _on_leader_message: Callable[[AppendEntries], None]
+    _digest_comparison: DigestComparison
+
+    def __post_init__(self) -> None:
         # This log matches that of the leader of `_verified_term`, up to `_verified_index` (rule 2).
         self._verified_term = 0
         self._verified_index = 0
@@ -59,7 +54,9 @@ class Follower:
         AppendEntries). The message and the answer also carry each side's reports on time, disk space and digests."""
         state = self._state
         if message.term < state.term:
-            self._refuse_old_leader(peer, message)
+            # The term in the refusal makes the old leader step down.
+            refusal = AppendReply(term=state.term, success=False, match_index=0, round=message.round)
+            self._outbox.send_after_commit(peer, refusal)
             return
         self._elections.follow(peer, message.term)
 
@@ -99,11 +96,6 @@ class Follower:
                 fitness=state.fitness,
             )
         self._outbox.send_after_commit(peer, reply)
-
-    def _refuse_old_leader(self, peer: Peer, message: AppendEntries) -> None:
-        """Tell the leader of an earlier term the current one, so that it steps down."""
-        refusal = AppendReply(term=self._state.term, success=False, match_index=0, round=message.round)
-        self._outbox.send_after_commit(peer, refusal)
 
     def _rejection(self, message: AppendEntries, digest: DigestAt | None, disk_full: bool) -> AppendReply:
         """Return the reply to entries that don't continue this log. It tells the leader from where to resend."""
