@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.compat import old_release
-from tests.support.processes import Process, equal_copies, leader, own_addresses, start_all
+from tests.support.processes import ROOT, Process, equal_copies, leader, own_addresses, start_all
 
 pytestmark = pytest.mark.slow
 
@@ -24,10 +24,15 @@ def test_a_follower_installs_a_snapshot_of_another_release(tmp_path: Path, relea
         for number, address in enumerate(addresses)
     ]
     *others, behind = nodes
-    for node in others if old == "leader" else [behind]:
-        node.tree = old_release.sources(release)
     try:
+        for node in nodes:  # a first start needs the same release on all nodes
+            node.tree = old_release.sources(release)
         start_all(nodes)
+        equal_copies(nodes)
+        for node in [behind] if old == "leader" else others:
+            node.kill()
+            node.tree = ROOT
+            start_all(nodes)
         behind.kill()
         writer = leader(others)
         writer.do("set", "large", "x" * 600_000)

@@ -33,7 +33,7 @@ from replidict.storage import disk_space
 from replidict.storage.directory_lock import is_locked
 from replidict.transport import unix
 from replidict.transport.framing import frame
-from replidict.version import LEVEL, OLDEST
+from replidict.version import LEVEL, OLDEST, __version__
 from tests.support.clusters import (
     QUICK,
     Dict,
@@ -95,7 +95,7 @@ def test_a_suspended_process_takes_no_memory(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr(copy_feed, "STATUS_INTERVAL", 0.0)
     with open_attachable(tmp_path / "d") as host, unix.call(tmp_path / "d") as suspended:
         suspended.setblocking(True)
-        suspended.sendall(frame(msg.encode(msg.Attach(msg.VERSION, "", os.getpid(), level=LEVEL))))
+        suspended.sendall(frame(msg.encode(msg.Attach(msg.VERSION, __version__, os.getpid(), level=LEVEL))))
         serving = node_of(host).after_step[0].__self__  # type: ignore[attr-defined]
         wait_until(lambda: bool(serving.status().attached), "it is attached")
         (process,) = serving._processes.values()
