@@ -23,7 +23,7 @@ from replidict.runtime.operating_system import drop_cached
 from replidict.storage.archive.files import SegmentFile, SnapshotFile
 from replidict.storage.archive.node_files import check_file
 from replidict.storage.archive.places import Folder
-from replidict.storage.atomic_files import connected
+from replidict.storage.atomic_files import open_database
 from replidict.storage.damage import is_unreadable
 from replidict.storage.database import check_inside, refusing
 from replidict.storage.lost_files import FilesLostError
@@ -77,7 +77,7 @@ class FileCheck:
     def _check_database(self) -> None:
         uri = self._node.store.file.uri
         try:
-            with self._backups.reading(), refusing(path_of(uri)), connected(uri) as db:
+            with self._backups.reading(), refusing(path_of(uri)), open_database(uri) as db:
                 db.set_progress_handler(self._should_stop, SQLITE_STEPS)
                 db.execute("BEGIN")
                 check_inside(db, path_of(uri))

@@ -19,7 +19,7 @@ from replidict.node.raft_node import RaftNode
 from replidict.storage.archive.node_files import CHECKED, SEEN
 from replidict.storage.archive.places import Folder
 from replidict.storage.archive.upload import NodeFacts, UploadOrigin
-from replidict.storage.atomic_files import make_private, private, remove
+from replidict.storage.atomic_files import make_private, owner_only_opener, remove
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.disk_space import spare_reserve
 from replidict.storage.snapshot import Snapshot
@@ -76,7 +76,8 @@ class NodeOrigin(UploadOrigin):
         if index is None:
             remove(path)
             return
-        with suppress(OSError), open(path, "wb", opener=private) as file:  # a full disk must not stop the upload
+        # A full disk must not stop the upload.
+        with suppress(OSError), open(path, "wb", opener=owner_only_opener) as file:
             file.write(b"%d" % index)
 
     @override

@@ -112,7 +112,7 @@ def write_atomically(path: Path, text: str) -> None:
         remove(temporary)
 
 
-def private(path: str, flags: int) -> int:
+def owner_only_opener(path: str, flags: int) -> int:
     """An `opener` for `open`. The files that it creates can be read and written only by their owner."""
     return os.open(path, flags | BINARY, 0o600)
 
@@ -124,7 +124,7 @@ def make_private(path: Path) -> None:
 
 
 @contextmanager
-def connected(uri: str) -> Iterator[sqlite3.Connection]:
+def open_database(uri: str) -> Iterator[sqlite3.Connection]:
     """Connect to a database in autocommit mode. In this package's threads, forks wait for the block, so long work must
     call `pause_for_fork`."""
     forks_waiting = using_sqlite() if in_own_thread() else nullcontext()
@@ -137,6 +137,8 @@ def new_database(path: Path) -> Iterator[sqlite3.Connection]:
     """Create an empty database with `make_private`, and connect to it. SQLite writes no journal and syncs nothing, so
     nobody may read the file before it is complete."""
     make_private(path)
-    with connected(sqlite_uri(path)) as db:  # given a plain path, some builds of SQLite can't attach a file by its URI
+    with open_database(
+        sqlite_uri(path)
+    ) as db:  # given a plain path, some builds of SQLite can't attach a file by its URI
         db.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
         yield db

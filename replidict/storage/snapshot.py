@@ -34,7 +34,7 @@ from replidict.runtime.fork_hooks import pause_for_fork
 from replidict.runtime.gil_monitor import own_work
 from replidict.runtime.progress import Progress, no_progress, reported
 from replidict.storage import atomic_files, disk_space, schema
-from replidict.storage.atomic_files import connected, remove
+from replidict.storage.atomic_files import open_database, remove
 from replidict.storage.damage import FAILURES, damaged, is_damage
 from replidict.storage.node_file import path_of
 from replidict.storage.schema import Applied, Damage, Origin, format_of, has_large, put_metadata
@@ -113,7 +113,7 @@ def check_source(uri: str) -> None:
     """Raise `StorageError` if a node's file is damaged. This is called when a snapshot of the file has turned out to be
     damaged."""
     try:
-        with connected(uri) as db:
+        with open_database(uri) as db:
             db.execute("BEGIN")
             check_rows(db, schema.read_metadata(schema.metadata_rows(db))["applied"], never_abort)
     except (Damage, *FAILURES) as error:
@@ -217,7 +217,7 @@ def _read(
     try:
         uri = immutable_uri(path)
         with path.open("rb") as file:
-            with connected(uri) as db:
+            with open_database(uri) as db:
                 file_format = format_of(db)
                 with _abortable(db, check_abort, 1000 * STEPS_A_ROW):
                     metadata = _check_form(db, path, file_format)

@@ -21,7 +21,7 @@ from replidict.runtime import fork_hooks
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.threads import CallInThread, Latch
 from replidict.storage import snapshot
-from replidict.storage.atomic_files import connected
+from replidict.storage.atomic_files import open_database
 from replidict.storage.directory import Directory
 from replidict.transport import sockets as transport_sockets
 from replidict.transport import unix
@@ -156,7 +156,7 @@ def test_a_fork_waits_until_a_thread_has_left_sqlite(
         left.set()
 
     def connect_and_query() -> None:
-        with connected("file::memory:") as db:
+        with open_database("file::memory:") as db:
             query(db)
 
     node = copy_of(d)
@@ -186,7 +186,7 @@ def test_long_work_and_an_idle_node_pause_for_a_fork(d: ReplicatedDict, monkeypa
             raise InterruptedError
 
     def count_for_ever() -> None:
-        with connected("file::memory:") as db, snapshot._abortable(db, look_up, 1000):
+        with open_database("file::memory:") as db, snapshot._abortable(db, look_up, 1000):
             db.execute("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n")
 
     counting = CallInThread(count_for_ever, "helper")

@@ -9,7 +9,7 @@ from replidict import StorageError
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import encode_key
 from replidict.storage import database, schema, snapshot
-from replidict.storage.atomic_files import connected
+from replidict.storage.atomic_files import open_database
 from replidict.storage.directory import DIVERGED
 from replidict.storage.offline import find_damage
 from replidict.storage.restore import restore
@@ -181,7 +181,7 @@ def test_every_reader_of_a_backup_notices_damage(node, tmp_path):
     snapshot.copy(node.store.file.uri, tmp_path / "backup", ORIGIN)
     for statement, finding in (*DAMAGED_ROWS, *LOST_ROWS):
         damaged = shutil.copy(tmp_path / "backup", tmp_path / "damaged")
-        with connected(damaged.as_uri()) as db:
+        with open_database(damaged.as_uri()) as db:
             damage(db, statement)
         for read in (snapshot.check, snapshot.load, lambda file: restore(file, tmp_path / "new", "local")):
             with pytest.raises(StorageError, match=finding):
@@ -193,7 +193,7 @@ def test_unfinished_edits_have_a_checksum(node):
     """A damaged record of edits is never used, because it could delete the wrong rows."""
     node.crash()
     execute(node.file, "REPLACE INTO fact VALUES ('unfinished', x'919101', 0)")  # says that row 1 is deleted
-    with connected(node.file.as_uri()) as db, pytest.raises(schema.Damage, match="checksum of 'unfinished'"):
+    with open_database(node.file.as_uri()) as db, pytest.raises(schema.Damage, match="checksum of 'unfinished'"):
         state_table.unfinished(db)
 
 

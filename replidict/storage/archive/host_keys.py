@@ -28,7 +28,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 
 from replidict.runtime.logging_thread import Logger
-from replidict.storage.atomic_files import private
+from replidict.storage.atomic_files import owner_only_opener
 
 logger = Logger(__name__)
 
@@ -222,7 +222,7 @@ def _add_to_known_hosts(line: str) -> None:
     """Append a line. paramiko would rewrite the file, without its comments and the keys that it doesn't understand."""
     folder = Path.home() / ".ssh"
     folder.mkdir(mode=0o700, exist_ok=True)
-    with open(folder / "known_hosts", "a+b", opener=private) as file:
+    with open(folder / "known_hosts", "a+b", opener=owner_only_opener) as file:
         file.seek(0)
         separator = "" if file.read()[-1:] in (b"", b"\n") else "\n"
         file.write(f"{separator}{line}\n".encode())

@@ -24,7 +24,7 @@ from replidict.storage import schema, snapshot
 from replidict.storage.archive.files import SegmentFile, SnapshotFile, format_time, listing, parse_time, read_segment
 from replidict.storage.archive.places import Folder
 from replidict.storage.archive.urls import without_credentials
-from replidict.storage.atomic_files import connected, private, remove
+from replidict.storage.atomic_files import open_database, owner_only_opener, remove
 from replidict.storage.damage import FAILURES, is_io_error
 from replidict.storage.write_ahead_log import immutable_uri
 
@@ -110,7 +110,7 @@ def automatic_snapshots(directory: Path) -> list[tuple[SnapshotFile, str]]:
     for path in folder.iterdir() if folder.is_dir() else ():
         if match := _NAME.fullmatch(path.name):
             try:
-                with connected(immutable_uri(path)) as db:
+                with open_database(immutable_uri(path)) as db:
                     metadata = schema.read_metadata(schema.metadata_rows(db))
                 index = metadata["applied"].index
                 node_id = metadata["origin"].node_id
@@ -160,7 +160,7 @@ class CommitMark:
     def __init__(self, path: Path) -> None:
         """Open or create the file. Raises `OSError`."""
         known = self.read(path)
-        with open(path, "r+b" if path.exists() else "w+b", buffering=0, opener=private) as file:
+        with open(path, "r+b" if path.exists() else "w+b", buffering=0, opener=owner_only_opener) as file:
             file.write(_MARK.pack(*known))  # this allocates the space
             self._map = mmap.mmap(file.fileno(), _MARK.size)
 
