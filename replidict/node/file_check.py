@@ -48,22 +48,10 @@ class FileCheck:
         self._folder = Folder(environment.directory)
         self._clock = environment.clock
         self._rate = rate
-        self._worker = environment.new_background("check")
+        self.worker = environment.new_background("check")
         self._history_due = -inf
         self._hashes: dict[str, bytes] = {}  # of the intact files; comparing a hash needs no GIL, unlike checking rows
         self._damaged: set[str] = set()
-
-    def begin(self) -> None:
-        """Run the check in the background."""
-        self._worker.put("check", self.run)
-
-    def stop(self) -> None:
-        """Begin no further check. Called by the node's thread, or in a forked child."""
-        self._worker.close()
-
-    def join(self, timeout: float) -> None:
-        """Wait until the check has ended, for at most `timeout` seconds."""
-        self._worker.join(timeout)
 
     def run(self) -> None:
         """Check the database, and the history if that is due."""

@@ -394,7 +394,7 @@ def test_what_stands_in_for_a_snapshot_outlasts_a_large_mistake(tmp_path, monkey
     # Second run: take a snapshot, write up to the state `good`, and have the next snapshot postponed.
     with ReplicatedDict(tmp_path, options=options) as d:
         automatic = runner_of(d).parts.automatic
-        automatic.stop()
+        automatic.worker.close()
         automatic._take()
         write_up_to(d, good := d["n"] + 5)
         automatic._take_or_put_off()
@@ -404,7 +404,7 @@ def test_what_stands_in_for_a_snapshot_outlasts_a_large_mistake(tmp_path, monkey
     with ReplicatedDict(tmp_path, options=options) as d:
         automatic = runner_of(d).parts.automatic
         history = runner_of(d).parts.history
-        automatic.stop()
+        automatic.worker.close()
         for _ in range(12 if "limit" in then else 3):
             write_and_flush_up_to(d, d["n"] + 10, os.urandom(10_000))
         if "tight" in then:

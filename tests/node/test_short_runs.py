@@ -39,8 +39,8 @@ class Script:
             if killed:
                 wait_until(lambda: not d.status().archive_lag, "the upload has ended")
                 history = runner_of(d).parts.history
-                history._writer.close()
-                history.join(30)
+                history.worker.close()
+                history.worker.join(30)
                 with standing_still(d):
                     shutil.copytree(self.path, before_closing)
         if killed:

@@ -72,19 +72,18 @@ def has_key_in_database_file(node: Rig, key: str) -> bool:
 # -- compaction -----------------------------------------------------------------------------------------------------
 
 
-def test_the_log_keeps_what_any_keeper_needs(node: Rig) -> None:
-    """Entries stay until every `LogKeeper` has copied them. A keeper never causes more entries to be deleted."""
+def test_the_log_keeps_what_the_keeper_needs(node: Rig) -> None:
+    """Entries stay until the `LogKeeper` has copied them. A keeper never causes more entries to be deleted."""
     node.put_many("k", 8)
     node.store.write_changes()
     node.store.log_retain = 2
     slow = Keeper(3)
-    for keeper in (Keeper(None), slow, Keeper(10)):
-        node.store.add_keeper(keeper)
+    node.store.keeper = slow
     node.store.compact()
     assert (node.log.start.index, node.store.is_held_back, slow.compactions) == (3, True, 1)
-    slow.index = None
-    node.store.compact()
-    assert (node.log.start.index, node.store.is_held_back) == (8, False)
+    for slow.index in (10, None):
+        node.store.compact()
+        assert (node.log.start.index, node.store.is_held_back) == (8, False)
 
 
 @pytest.mark.parametrize(("bytes_too_many", "is_kept"), [(0, True), (1, False)])
@@ -95,7 +94,7 @@ def test_only_what_a_keeper_needs_counts_towards_its_limit(
     node.put_many("k", 8)
     node.store.write_changes()
     node.store.log_retain = 0
-    node.store.add_keeper(Keeper(7))
+    node.store.keeper = Keeper(7)
     monkeypatch.setattr(log, "KEEP_BYTES", node.log.bytes_after(7) - bytes_too_many)
     node.store.compact()
     assert node.log.start.index == (7 if is_kept else node.log.last_index)
@@ -121,7 +120,7 @@ def test_a_keeper_cannot_make_the_log_fill_the_disk(
 ) -> None:
     """If the log is very large or the disk is full, entries are deleted although a `LogKeeper` still needs them."""
     node.put_many("k", 20, bytes(5000))
-    node.store.add_keeper(Keeper(0))
+    node.store.keeper = Keeper(0)
     if reason == "large log":
         monkeypatch.setattr(log, "KEEP_BYTES", HEADROOM // 8)
         monkeypatch.setattr(log, "LOG_RETAIN_BYTES", HEADROOM // 8)
@@ -144,7 +143,7 @@ def test_a_keeper_gives_way_to_a_value(node: Rig, disk: SimpleNamespace) -> None
 
     keeper = Keeper(None)
     keeper.give_way = give_way
-    node.store.add_keeper(keeper)
+    node.store.keeper = keeper
     disk.room = 0
     assert node.store.measure(MIB) >= MIB
 

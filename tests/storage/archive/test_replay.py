@@ -301,7 +301,7 @@ def path(tmp_path):
                 runner_of(d).parts.automatic._take()
             if number % 10 == 0:
                 history = runner_of(d).parts.history
-                history._writer.submit(history._write_due).result()
+                history.worker.submit(history._write_due).result()
     return tmp_path / "d"
 
 
