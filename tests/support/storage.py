@@ -52,7 +52,8 @@ class Rig:
             self.connection = files.enter_context(closing(connect(self.file, "fsync")))
             wal: Any = self.connection.wal
             self.wrapped: Any = wrap(self.connection) if wrap else self.connection
-            self.store = Store(self.wrapped, self.file.as_uri(), log_retain=log_retain, mark=wal.mark, wal=wal)
+            self.store = Store(self.wrapped, self.file.as_uri(), log_retain=log_retain, mark=wal.mark)
+            self.store.file.wal = wal
             self.log: Any = self.store.log
             self.machine = StateMachine(DEFAULT_CODEC)
             self.store.load_into(self.machine)
