@@ -16,7 +16,7 @@ from replidict.messages.peer_messages import Entry
 from replidict.node.backups import Backups
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
-from replidict.storage.archive.node_files import CHECKED, SEEN
+from replidict.storage.archive.node_files import CHECKED, SEEN, noted
 from replidict.storage.archive.places import Folder
 from replidict.storage.archive.upload import NodeFacts, UploadOrigin
 from replidict.storage.atomic_files import make_private, owner_only_opener, remove
@@ -44,8 +44,8 @@ class NodeOrigin(UploadOrigin):
         self.stalled_at = None
         with suppress(OSError, ValueError):
             self.stalled_at = int((directory / ATTEMPT).read_bytes())
-        self.seen_folder = self._read_note(SEEN)
-        self.checked_snapshot = self._read_note(CHECKED)
+        self.seen_folder = noted(directory / SEEN)
+        self.checked_snapshot = noted(directory / CHECKED)
         for file in directory.glob(f"{UPLOADING}*"):
             remove(file)
 
@@ -58,11 +58,6 @@ class NodeOrigin(UploadOrigin):
     def note_checked(self, snapshot: str) -> None:
         self.checked_snapshot = snapshot
         self._write_note(CHECKED, snapshot)
-
-    def _read_note(self, name: str) -> str | None:
-        with suppress(OSError):
-            return os.fsdecode((self._directory / name).read_bytes())
-        return None
 
     def _write_note(self, name: str, text: str) -> None:
         directory = Folder(self._directory)
@@ -83,7 +78,7 @@ class NodeOrigin(UploadOrigin):
     @override
     def facts(self) -> NodeFacts:
         node = self._node
-        machine = self._node.machine
+        machine = node.machine
         return NodeFacts(node.origin, node.store.member.identity.cluster_id, machine.applied_index, machine.revision)
 
     @override

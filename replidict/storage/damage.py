@@ -28,6 +28,7 @@ FULL_ADVICE = (
 MEMORY_ADVICE = "Give the process more memory, then open it again: no acknowledged write is lost."
 """What to do when a process is out of memory."""
 
+_NOT_USED = "The file is damaged, and this node will not use it"
 _DESCRIPTORS_NEEDED = 16
 
 FAILURES = (sqlite3.Error, OSError, ValueError, msgspec.MsgspecError)
@@ -45,19 +46,17 @@ def damaged(file: Path, what: str, *, repairable: bool = True) -> DamagedStorage
         outlook = "A member of a healthy cluster repairs itself when it is restarted"
     else:
         outlook = "A restart won't repair it"
-    error = DamagedStorageError(
-        f"{finding}. The file is damaged, and this node will not use it. {outlook}. {damage_advice(file.parent)}"
-    )
-    error.finding = finding
-    return error
+    return damage_error(finding, f"{_NOT_USED}. {outlook}. {damage_advice(file.parent)}")
 
 
 def unrepaired(directory: Path, finding: str, why: str) -> DamagedStorageError:
     """Return the error for a node that can't be opened. `why` says what prevents a repair."""
-    error = DamagedStorageError(
-        f"{finding}. The file is damaged, and this node will not use it. It can't repair itself, because {why}. "
-        f"{damage_advice(directory)}"
-    )
+    return damage_error(finding, f"{_NOT_USED}. It can't repair itself, because {why}. {damage_advice(directory)}")
+
+
+def damage_error(finding: str, advice: str) -> DamagedStorageError:
+    """Return an error whose `finding` is also available without the advice."""
+    error = DamagedStorageError(f"{finding}. {advice}")
     error.finding = finding
     return error
 

@@ -24,6 +24,7 @@ from replidict.runtime.operating_system import FSYNC_STOPS_IN_CACHE, sqlite_uri,
 from replidict.signals import reraise_signal
 from replidict.storage import atomic_files, disk_space, high_water_mark, schema
 from replidict.storage.damage import FAILURES, FULL_ADVICE, damaged, file_advice, is_damage, is_unreadable, sqlite_code
+from replidict.storage.high_water_mark import WRITE_MARK
 from replidict.storage.migrations import convert_to_auto_vacuum
 from replidict.storage.write_ahead_log import (
     WriteAheadLog,
@@ -71,10 +72,7 @@ class NodeConnection(sqlite3.Connection):
                     wal.release()  # records in the high-water mark that the log may now disappear
                 except OSError as error:
                     wal.must_stay = True
-                    logger.warning(
-                        "%s: could not write the file `mark` beside it, which records how far the database has been "
-                        "written: %s. %s", self.file, error, file_advice(),
-                    )  # fmt: skip
+                    logger.warning("%s: could not %s: %s. %s", self.file, WRITE_MARK, error, file_advice())
                 # While a second, read-only connection is open, closing this one leaves the files as they are.
                 if wal.must_stay:
                     with suppress(sqlite3.Error):  # the failure that set `must_stay` was already reported

@@ -277,6 +277,11 @@ def read_metadata(rows: Iterable[tuple[str, bytes]]) -> dict[str, Any]:
     return {name: msgspec.msgpack.decode(data, type=METADATA[name]) for name, data in rows if name in METADATA}
 
 
+def load_metadata(db: sqlite3.Connection, database: str = "main") -> dict[str, Any]:
+    """Read, check and decode all rows of `fact`. Returns the metadata by name. Raises `Damage`."""
+    return read_metadata(metadata_rows(db, database))
+
+
 def put_metadata(db: sqlite3.Connection, metadata: Mapping[str, object]) -> None:
     """Write metadata to the table `fact`, each value under its name."""
     for name, value in metadata.items():

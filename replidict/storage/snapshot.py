@@ -115,7 +115,7 @@ def check_source(uri: str) -> None:
     try:
         with open_database(uri) as db:
             db.execute("BEGIN")
-            check_rows(db, schema.read_metadata(schema.metadata_rows(db))["applied"], never_abort)
+            check_rows(db, schema.load_metadata(db)["applied"], never_abort)
     except (Damage, *FAILURES) as error:
         if isinstance(error, Damage) or is_damage(error):
             raise damaged(path_of(uri), f"{error}, so this node has stopped") from error
@@ -258,7 +258,7 @@ def _check_form(db: sqlite3.Connection, path: Path, file_format: int) -> dict[st
     (verdict,) = db.execute("PRAGMA quick_check(1)").fetchone()
     if verdict != "ok":
         raise Damage(verdict)
-    metadata = schema.read_metadata(schema.metadata_rows(db))
+    metadata = schema.load_metadata(db)
     if not metadata.keys() >= {"applied", "members"}:
         raise StorageError(f"{path}: not a snapshot: it has only the metadata {sorted(metadata)}")
     return metadata

@@ -56,6 +56,14 @@ def node_ids(identity: schema.Identity, recovered: schema.Recovered | None) -> l
     return [identity.node_id, *(each.node_id for each in schema.old_clusters(recovered).values())]
 
 
+def noted(path: Path) -> str | None:
+    """Return the text of one of the files about the archive, or None if it can't be read."""
+    try:
+        return os.fsdecode(path.read_bytes())
+    except OSError:
+        return None
+
+
 def note_archive(directory: Path, location: str) -> None:
     """Record a node's `archive=` without credentials, so that `recover` can compare the directory with the archive."""
     if noted_archive(directory) != (public := without_credentials(location)):
@@ -67,10 +75,7 @@ def note_archive(directory: Path, location: str) -> None:
 
 def noted_archive(directory: Path) -> str | None:
     """Return what `note_archive` has recorded, or None."""
-    try:
-        return os.fsdecode((directory / LOCATION).read_bytes()) or None
-    except OSError:
-        return None
+    return noted(directory / LOCATION) or None
 
 
 def note_routes(directory: Path, location: str, routes: list[Path]) -> None:
@@ -82,11 +87,8 @@ def note_routes(directory: Path, location: str, routes: list[Path]) -> None:
 
 def noted_routes(directory: Path, location: str) -> list[Path]:
     """Return what `note_routes` has recorded, if that was for this archive."""
-    try:
-        content = (directory / ROUTES).read_bytes()
-    except OSError:
-        return []
-    noted_location, *routes = os.fsdecode(content).split("\0")
+    content = noted(directory / ROUTES) or ""
+    noted_location, *routes = content.split("\0")
     is_for_location = noted_location == location and bool(routes) and Path(location).is_relative_to(routes[0])
     return [*map(Path, routes)] if is_for_location else []
 
@@ -111,7 +113,7 @@ def automatic_snapshots(directory: Path) -> list[tuple[SnapshotFile, str]]:
         if match := _NAME.fullmatch(path.name):
             try:
                 with open_database(immutable_uri(path)) as db:
-                    metadata = schema.read_metadata(schema.metadata_rows(db))
+                    metadata = schema.load_metadata(db)
                 index = metadata["applied"].index
                 node_id = metadata["origin"].node_id
             except (KeyError, schema.Damage, *FAILURES):

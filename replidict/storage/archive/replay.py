@@ -17,7 +17,7 @@ from __future__ import annotations
 import datetime as dt
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain
 from typing import NoReturn, TypeAlias, TypeVar
@@ -509,12 +509,11 @@ def _was_reached_by(source: Contents, index: int, seconds: float) -> bool:
 
 
 def _stamps(source: Contents, after: int) -> Iterator[Stamped]:
-    """Yield the stamps after an index, up to the next gap."""
-    for entries in source.entries(after, source.reach(after)):
-        yield from _stamps_in(entries)
+    """Iterate over the stamps after an index, up to the next gap."""
+    return _stamps_in(chain.from_iterable(source.entries(after, source.reach(after))))
 
 
-def _stamps_in(entries: list[Entry]) -> Iterator[Stamped]:
+def _stamps_in(entries: Iterable[Entry]) -> Iterator[Stamped]:
     for entry in entries:
         if (stamp := stamp_of(entry.command)) is not None:
             yield Stamped(entry.index, entry.term, stamp)
