@@ -167,7 +167,7 @@ class Scrubber:
         pause_for_share = (self._clock() - now) / SHARE
         self._due = now + max(pause_for_rate, pause_for_share)
         if has_ended:
-            self.passes = self.passes + 1
+            self.passes += 1
             self.ended = now
             self._due = max(self._due, self._pass_began + PASS_INTERVAL)
         return has_ended

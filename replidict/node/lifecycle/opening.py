@@ -16,7 +16,7 @@ from replidict.calls.arguments import network_of
 from replidict.errors import InUseError
 from replidict.fsm.values.codec import Codec
 from replidict.messages import copy_messages as msg
-from replidict.node.cluster.joining import Joiner, joiner
+from replidict.node.cluster.joining import Joiner
 from replidict.node.lifecycle import node_runner
 from replidict.node.lifecycle.node_runner import NodeRunner
 from replidict.node.relays.discover_source import Source
@@ -49,7 +49,9 @@ def joining(settings: msg.NodeSettings) -> tuple[Security | None, Joiner | None]
     tls = None if settings.tls is None else TLS(**settings.tls)
     secret = None if settings.secret is None else [settings.secret, *settings.other_secrets]
     security = network_of(address, settings.listen, tls, secret, settings.insecure, settings.options.require_encryption)
-    return security, joiner(settings.address, settings.join, settings.voter, security, settings.timeout)
+    if settings.join is None or security is None:
+        return security, None
+    return security, Joiner(settings.address, settings.join, settings.voter, security, settings.timeout)
 
 
 PAUSE = 0.02

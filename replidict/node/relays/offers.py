@@ -66,24 +66,23 @@ class Offer:
 
 
 class ValueConverter:
-    """A program's side of the relay."""
+    """Converts values between a program's codec and the built-in one, for the node process (see `RelayedCodec`)."""
 
     def __init__(self, codec: Codec) -> None:
         self._fully_labelled = False
         self._codec = LabelledCodec(codec, lambda: self._fully_labelled)
 
-    def __call__(self, request: bytes) -> bytes:
+    def __call__(self, body: bytes) -> bytes:
         """Return the answer to a request."""
-        return msg.encode(self._answer(msg.decode_convert(request)))
-
-    def _answer(self, request: msg.Convert) -> msg.Converted:
+        request = msg.decode_convert(body)
         self._fully_labelled = request.fully_labelled
         source, target = (DEFAULT_CODEC, self._codec) if request.to_stored else (self._codec, DEFAULT_CODEC)
         try:
-            return msg.Converted(target.encode(source.decode(request.data)))
+            answer = msg.Converted(target.encode(source.decode(request.data)))
         except Exception as error:  # noqa: BLE001 -- a program's codec may raise anything
             why = str(error) if isinstance(error, EncodingError) else "".join(format_exception_only(error)).strip()
-            return msg.Converted(b"", printable(why) or type(error).__name__)
+            answer = msg.Converted(b"", printable(why) or type(error).__name__)
+        return msg.encode(answer)
 
 
 def discover_answers(source: Source) -> Callable[[bytes], bytes]:

@@ -138,7 +138,7 @@ class RepairCoordinator:
         """Return the checks for the damaged node that asks: a call back to its address, and the last heartbeat round
         before its question. If there are no recent ones from this term, begin them, which starts the call."""
         state = self._state
-        now = self._state.clock()
+        now = state.clock()
         oldest_valid = now - CALL_VALID - state.options.election_timeout
         self._inquiries = {
             key: inquiry

@@ -39,7 +39,7 @@ class MemberFile:
     def update(self, origin: str) -> None:
         """Bring the file up to date. A failure is only logged, because a node must be able to run on a full disk."""
         engine = self._engine
-        store = self._engine.store
+        store = engine.store
         moved_addresses = store.member.pins.addresses
         inputs = engine.machine.level, store.member.members.index, moved_addresses  # what the file depends on
         if inputs == self._last_inputs and engine.clock() < self._check_at:

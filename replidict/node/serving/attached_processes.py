@@ -137,10 +137,9 @@ class AttachedProcesses(CopyFeed[_Process]):
         directory: Path,
         cluster: ClusterAdmin,
         backups: Backups,
-        security: msg.SecuritySettings,
+        settings: msg.NodeSettings,
         node_process: NodeProcessState | None,
         clients: LocalClients,
-        has_archive: bool,
     ) -> None:
         """Start accepting connections. `node_process` is given only in a process dedicated to running the node. Raises
         `ReplidictError` if the socket can't be opened."""
@@ -158,8 +157,7 @@ class AttachedProcesses(CopyFeed[_Process]):
         self._directory = directory
         self._backups = backups
         self._clients = clients
-        self._security = security
-        self._has_archive = has_archive
+        self._settings = settings
         self._node_process = node_process
         self._codec_relay = None if node_process is None else node_process.codec
         self._discover_relay = None if node_process is None else node_process.source
@@ -267,11 +265,11 @@ class AttachedProcesses(CopyFeed[_Process]):
             address=identity.address,
             settings=None if self._node_process is None else self._node_process.settings,
             alone=node.is_founder_alone,
-            security=self._security,
+            security=self._settings.security,
             wants_codec=self._codec_relay is not None and may_start_thread,
             wants_discover=self._discover_relay is not None,
             level=LEVEL,
-            has_archive=self._has_archive,
+            has_archive=self._settings.archive is not None,
         )
         self._send(process, reply)
         if not message.in_use:

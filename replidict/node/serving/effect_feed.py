@@ -92,7 +92,7 @@ class EffectFeeds:
         """Begin to serve the feed of a process."""
         if not self.feeds:
             self.node.observers += (self,)
-            self._find_transact_locks()
+            self._note_transact_locks(self.node.lock_names)
         self.feeds[feed] = None
 
     def remove(self, feed: EffectFeed) -> None:
@@ -137,12 +137,9 @@ class EffectFeeds:
     def on_snapshot_installed(self) -> None:
         """Send everything again, because the entries that led to this state are unknown. `destroyed` needn't change,
         since a process also forgets its streams and queues when its copy is replaced."""
-        self._find_transact_locks()
+        self._note_transact_locks(self.node.lock_names)
         for feed in self.feeds:
             feed.begin_again()
-
-    def _find_transact_locks(self) -> None:
-        self._note_transact_locks(self.node.lock_names)
 
     def _note_transact_locks(self, names: Iterable[str]) -> None:
         self.transact_locks = [name for name in names if len(name) <= 2 * LOCK_KEY_MAX][-TRANSACT_LOCKS_MAX:]
