@@ -55,6 +55,7 @@ class ArchiveLinks(HelperThread):
         self._note(self._archive.given)
 
     def _note(self, location: Path) -> None:
+        """Record in the node's directory where the archive is now, and for a shared node also the routes to it."""
         path = self._directory.path
         if not self._directory.lock.holds(path):  # the node has been closed meanwhile, or has lost its directory
             return

@@ -60,7 +60,7 @@ WARN_AGAIN_BELOW = 0.7
 """The warning can be repeated once the dict has been below this share."""
 
 
-def fitted(options: Options, memory: int, address: str) -> Options:
+def with_size_limit(options: Options, memory: int, address: str) -> Options:
     """Return the options with `max_dict_bytes` set for a node that may use `memory` bytes."""
     if options.max_dict_bytes is not None:
         return options

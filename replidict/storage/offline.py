@@ -177,12 +177,12 @@ def inspect(path: Path, last: int = 0, progress: Progress = no_progress) -> Insp
         written_at = _last_written(file)
         mark = _readable_mark(path)
         with reading_database(file, has_lock=True) as db:
-            metadata = _metadata(db, file)
-            log = _log(db, metadata["log_start"], last)
+            metadata = _read_metadata(db, file)
+            log = _read_log(db, metadata["log_start"], last)
             committed = max(log.committed, metadata["applied"].index)
-            committed_members, uncommitted_members = _configurations(db, metadata["members"], committed)
-            level = _level(db, committed)
-            state = _state(db, file, mark, log.last_index, damage, progress)
+            committed_members, uncommitted_members = _read_configurations(db, metadata["members"], committed)
+            level = _read_level(db, committed)
+            state = _load_state(db, file, mark, log.last_index, damage, progress)
             damage = state.damage
 
             # A node that has stopped itself leaves a note: either it was refused as a copy, or its data is wrong.
@@ -191,7 +191,7 @@ def inspect(path: Path, last: int = 0, progress: Progress = no_progress) -> Insp
             if diverged_reason and not is_copy and not damage:
                 damage = diverged_reason
             identity = metadata["identity"]
-            pins = _pins(db)
+            pins = _read_pins(db)
     except (KeyError, TypeError, struct.error, *FAILURES) as error:  # damage can change the type of a column
         if damage is None and is_unreadable(error):
             raise damaged(file, f"can't be read: {error}") from error
@@ -280,7 +280,7 @@ def _readable_mark(path: Path) -> HighWaterMark | None:
         return None
 
 
-def _metadata(db: sqlite3.Connection, file: Path) -> dict[str, Any]:
+def _read_metadata(db: sqlite3.Connection, file: Path) -> dict[str, Any]:
     """Return the metadata except the pins, without verifying checksums. Refuses the file of a newer release."""
     file_format = schema.format_of(db)
     if file_format > schema.LATEST:
@@ -297,7 +297,7 @@ class _LogFacts(NamedTuple):
     entries: list[Entry]
 
 
-def _log(db: sqlite3.Connection, start: schema.LogStart, last: int) -> _LogFacts:
+def _read_log(db: sqlite3.Connection, start: schema.LogStart, last: int) -> _LogFacts:
     """Describe the log, and read its `last` entries."""
     first, last_index, committed = db.execute("SELECT min(idx), max(idx), max(committed) FROM log").fetchone()
     if first is None:
@@ -316,7 +316,7 @@ class _StateFacts(NamedTuple):
     needless_damage: str | None
 
 
-def _state(
+def _load_state(
     db: sqlite3.Connection,
     file: Path,
     mark: HighWaterMark | None,
@@ -346,7 +346,7 @@ def _state(
     return _StateFacts(machine, table_digest or None, damage, needless_damage)
 
 
-def _pins(db: sqlite3.Connection) -> schema.Pins:
+def _read_pins(db: sqlite3.Connection) -> schema.Pins:
     """Return what the node has found out about its peers, such as their ids, or nothing if that row is damaged."""
     try:
         rows = db.execute("SELECT name, data FROM fact WHERE name = 'pins'")
@@ -358,7 +358,7 @@ def _pins(db: sqlite3.Connection) -> schema.Pins:
     return pins
 
 
-def _commands(db: sqlite3.Connection, where: str, index: int) -> Iterator[tuple[int, bytes]]:
+def _intact_commands(db: sqlite3.Connection, where: str, index: int) -> Iterator[tuple[int, bytes]]:
     """Yield the index and the command of the matching log entries, in order. Leaves out those that are damaged, or
     whose large values are stored separately."""
     rows = db.execute(f"SELECT idx, term, command, committed, crc FROM log WHERE {where} ORDER BY idx", (index,))
@@ -367,13 +367,13 @@ def _commands(db: sqlite3.Connection, where: str, index: int) -> Iterator[tuple[
             yield at, command
 
 
-def _configurations(
+def _read_configurations(
     db: sqlite3.Connection, settled: schema.Members, committed: int
 ) -> tuple[schema.Members, list[schema.Members]]:
     """Return the last configuration that is known to be committed, and the later ones in the log. `settled` is the
     configuration in the metadata, and `committed` is the commit index."""
     uncommitted: list[schema.Members] = []
-    for index, command in _commands(db, "idx > ?", settled.index):
+    for index, command in _intact_commands(db, "idx > ?", settled.index):
         decoded = cmd.decode_at(index, command) if cmd.is_configuration(command) else None
         if isinstance(decoded, cmd.Configuration):
             members = schema.Members.of(index, decoded)
@@ -384,13 +384,13 @@ def _configurations(
     return settled, uncommitted
 
 
-def _level(db: sqlite3.Connection, committed: int) -> int:
+def _read_level(db: sqlite3.Connection, committed: int) -> int:
     """Return the cluster's feature level, according to the state table and the committed entries in the log."""
     if db.execute("SELECT 1 FROM sqlite_master WHERE name = 'kept'").fetchone() is None:
         return 1
     rows = db.execute("SELECT data FROM kept WHERE name = 'level'")
     levels = [1, *(msgspec.msgpack.decode(data, type=int) for (data,) in rows)]
-    for index, command in _commands(db, "idx <= ?", committed):
+    for index, command in _intact_commands(db, "idx <= ?", committed):
         if cmd.raises_level(command) and isinstance(decoded := cmd.decode_at(index, command), cmd.RaiseLevel):
             levels.append(decoded.level)
     return max(levels)

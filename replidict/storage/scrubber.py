@@ -103,13 +103,13 @@ class Scrubber:
         self._clock = clock
         self._db: sqlite3.Connection | None = None
         self._checks = (
-            self._files,
-            self._metadata,
-            self._log,
-            self._journal,
-            self._state,
-            self._sessions,
-            self._system_rows,
+            self._check_files,
+            self._check_metadata,
+            self._check_log,
+            self._check_journal,
+            self._check_state,
+            self._check_sessions,
+            self._check_system_rows,
         )
         self._piece_bytes = 0
         self._piece_deadline = 0.0
@@ -210,16 +210,16 @@ class Scrubber:
             return
         current_check = self._checks[self._check_index]
         last_row = self._last_row
-        if current_check == self._state:
+        if current_check == self._check_state:
             are_most_keys_gone = changes.cleared or len(changes.deleted) > changes.keys // 2
             if are_most_keys_gone:  # starting over is cheaper than correcting the count
                 self._begin_check(self._check_index)
             else:
                 self._row_count -= sum(position <= last_row for position in changes.removed)
-        elif current_check == self._sessions:
+        elif current_check == self._check_sessions:
             ended_sessions = [number for number, session in changes.sessions.items() if session is None]
             self._row_count -= sum(number <= last_row for number in ended_sessions)
-        elif current_check == self._system_rows and any(name <= last_row for name in changes.system_rows):
+        elif current_check == self._check_system_rows and any(name <= last_row for name in changes.system_rows):
             self._row_count = None  # these may be new rows or deleted ones, so this pass can't compare the count
 
     def _unwritten_rows(self, what: Callable[[Changes], Iterable[Any]]) -> set[Any]:
@@ -227,7 +227,7 @@ class Scrubber:
         names of the relevant rows from a `Changes` object."""
         return {each for changes in self._store.table.gathered for each in what(changes)}
 
-    def _files(self, db: sqlite3.Connection) -> bool:
+    def _check_files(self, db: sqlite3.Connection) -> bool:
         """Continue dropping the file from the cache, and checking the write-ahead log. Returns True when done."""
         if (wal := self._store.file.wal) is None:
             return True
@@ -259,14 +259,14 @@ class Scrubber:
 
     # -- the tables: each function reads a piece, and returns whether it has reached the end of the table --
 
-    def _metadata(self, db: sqlite3.Connection) -> bool:
+    def _check_metadata(self, db: sqlite3.Connection) -> bool:
         rows = list(schema.metadata_rows(db))
         self._piece_bytes += sum(ROW_BYTES + len(data) for _, data in rows)
         if schema.read_metadata(rows).get("applied") != self._store.applied:
             self._fail_on_mismatch("'applied'")
         return True
 
-    def _log(self, db: sqlite3.Connection) -> bool:
+    def _check_log(self, db: sqlite3.Connection) -> bool:
         """Check that the next log entries have no gap, and equal those in memory. Returns whether the log is
         finished."""
         log = self._store.log
@@ -288,7 +288,7 @@ class Scrubber:
         self._last_row = last_checked
         return all_read
 
-    def _journal(self, db: sqlite3.Connection) -> bool:
+    def _check_journal(self, db: sqlite3.Connection) -> bool:
         """Check the next records of the journal. They are not decoded, because the node has their content in memory."""
         if not self._store.journal.rows:
             return True
@@ -297,7 +297,7 @@ class Scrubber:
         self._count_rows(rows, all_read, None, "record")
         return all_read or self._last_row >= self._stop_at
 
-    def _state(self, db: sqlite3.Connection) -> bool:
+    def _check_state(self, db: sqlite3.Connection) -> bool:
         """Compare the next rows of the state table with the keys in memory, and stop the node if they differ. Returns
         whether the table is finished.
 
@@ -336,7 +336,7 @@ class Scrubber:
         if all_read and expected is not None and self._row_count not in (None, expected):
             raise self._store.file.broken(f"it should hold {counted(expected, what)}, but has {self._row_count}")
 
-    def _sessions(self, db: sqlite3.Connection) -> bool:
+    def _check_sessions(self, db: sqlite3.Connection) -> bool:
         sessions = self._machine.sessions
         changed = self._unwritten_rows(lambda changes: changes.sessions)
         rows, all_read = self._read_rows(session_rows(db, self._last_row or 0))
@@ -346,7 +346,7 @@ class Scrubber:
         self._count_rows(rows, all_read, self._store.applied.sessions, "session")
         return all_read
 
-    def _system_rows(self, db: sqlite3.Connection) -> bool:
+    def _check_system_rows(self, db: sqlite3.Connection) -> bool:
         system_rows = self._machine.system_rows
         changed = self._unwritten_rows(lambda changes: changes.system_rows)
         rows, all_read = self._read_rows(read_system_rows(db, self._store.journal.overwrites, self._last_row or ""))

@@ -99,7 +99,7 @@ def test_a_program_waits_for_a_provisional_node_that_cannot_answer_yet(stopped, 
             loading.close()  # releases the lock
         return b"", []  # no answer
 
-    monkeypatch.setattr(opening, "_ask", ask)
+    monkeypatch.setattr(opening, "ask_holder", ask)
     opening.locked(stopped).close()
     assert len(asked) == 3
 

@@ -12,7 +12,7 @@ import pytest
 from replidict import DictFull, NotCommitted, Options
 from replidict.fsm import commands as cmd
 from replidict.node.lifecycle import node_runner
-from replidict.node.size_limit import fitted
+from replidict.node.size_limit import with_size_limit
 from replidict.options import NO_NETWORK, MiB
 from replidict.testing.cluster import QUICK, free_addresses
 from tests.support.clusters import Dict, alone, node_of, open_member, wait_until
@@ -96,7 +96,7 @@ def test_the_smallest_member_sets_the_limit(tmp_path: Path, monkeypatch: pytest.
         return stack.enter_context(open_member(tmp_path, addresses, number, options=options))
 
     def default_limit(memory: int) -> int | None:
-        return fitted(QUICK, memory * MiB, addresses[0]).max_dict_bytes
+        return with_size_limit(QUICK, memory * MiB, addresses[0]).max_dict_bytes
 
     def wait_for_limit(most: int | None) -> None:
         wait_until(
@@ -133,7 +133,7 @@ def test_the_smallest_member_sets_the_limit(tmp_path: Path, monkeypatch: pytest.
 )
 def test_the_default_limit(memory: int, member: int, single: int) -> None:
     """The default size limits, in MiB, of a cluster member and of a single node are those in the documentation."""
-    limits = [fitted(Options(), memory * MiB, address).max_dict_bytes or 0 for address in ("a:1", NO_NETWORK)]
+    limits = [with_size_limit(Options(), memory * MiB, address).max_dict_bytes or 0 for address in ("a:1", NO_NETWORK)]
     assert [limit // MiB for limit in limits] == [member, single]
 
 

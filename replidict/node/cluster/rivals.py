@@ -75,6 +75,7 @@ class RivalCheck:
             rivals = self._ask_all(rivals, keep=_may_have_majority)
 
     def _look_up(self) -> None:
+        """Add the addresses of the other nodes to those to ask, and note whether this node is among the listed ones."""
         listed, _ = resolve(self._source, own_address="")
         own, _ = resolve(lambda: [self._identity.address], own_address="")
         if set(listed) & set(own):
@@ -117,6 +118,7 @@ class RivalCheck:
         return accepts_writes and not is_drill
 
     def _give_up(self, rivals: Iterable[str]) -> NoReturn:
+        """Leave a note that keeps this node from being opened again, and raise `RemovedError`."""
         text = (
             f"It was restored or recovered, but its dict was found running at {', '.join(sorted(rivals))}, as another "
             "cluster. Nothing was deleted. Check which of them has your latest data. To join that cluster and give up "

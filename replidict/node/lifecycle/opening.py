@@ -38,11 +38,11 @@ def opener(settings: msg.NodeSettings, codec: Codec, source: Source | None) -> C
     Raises `ValueError` or `SecurityError` if the settings are wrong. The returned function raises the same errors as
     `NodeRunner`.
     """
-    security, join = joining(settings)
+    security, join = check_network(settings)
     return partial(NodeRunner, settings=settings, security=security, join=join, codec=codec, source=source)
 
 
-def joining(settings: msg.NodeSettings) -> tuple[Security | None, Joiner | None]:
+def check_network(settings: msg.NodeSettings) -> tuple[Security | None, Joiner | None]:
     """Check the network settings, and return the node's `Security` (None without a network) and its `Joiner` (None
     unless it joins a cluster). Raises `ValueError` or `SecurityError` if the settings are wrong."""
     address = None if settings.address == NO_NETWORK else settings.address
@@ -72,11 +72,11 @@ def locked(path: str | os.PathLike[str]) -> Directory:
     Raises `StorageError` if the directory can't be locked.
     """
     with ignoring(InUseError):
-        return node_runner.locked(path)
+        return node_runner._lock_after_closing(path)
     if is_provisional(absolute(path)):
         return taken_over(path, PROVISIONAL_WITHIN)
-    _ask(path, msg.Leave())
-    return node_runner.locked(path)
+    ask_holder(path, msg.Leave())
+    return node_runner._lock_after_closing(path)
 
 
 def taken_over(path: str | os.PathLike[str], seconds: float = GIVE_WAY_WITHIN) -> Directory:
@@ -91,7 +91,7 @@ def taken_over(path: str | os.PathLike[str], seconds: float = GIVE_WAY_WITHIN) -
         try:
             return Directory(path)
         except InUseError:
-            reply, descriptors = _ask(path, msg.GiveWay())
+            reply, descriptors = ask_holder(path, msg.GiveWay())
             if descriptors:
                 directory = Directory(path, descriptors)
                 directory.lock.set_provisional(False)
@@ -103,7 +103,7 @@ def taken_over(path: str | os.PathLike[str], seconds: float = GIVE_WAY_WITHIN) -
             time.sleep(PAUSE)  # the node process may be starting or stopping
 
 
-def _ask(path: str | os.PathLike[str], message: msg.Leave | msg.GiveWay) -> tuple[bytes, list[int]]:
+def ask_holder(path: str | os.PathLike[str], message: msg.Leave | msg.GiveWay) -> tuple[bytes, list[int]]:
     """Send a message to the process that runs the node. Returns its answer and any file descriptors sent with it. Both
     are empty if there is no such process."""
     with ignoring(OSError), unix.call(absolute(path)) as sock:
@@ -112,7 +112,7 @@ def _ask(path: str | os.PathLike[str], message: msg.Leave | msg.GiveWay) -> tupl
 
 
 def exchange(sock: socket.socket, message: msg.Leave | msg.GiveWay) -> tuple[bytes, list[int]]:
-    """Like `_ask`, on an open connection. Raises `OSError` if that fails."""
+    """Like `ask_holder`, on an open connection. Raises `OSError` if that fails."""
     sock.settimeout(GIVE_WAY_WITHIN)
     sock.sendall(frame(msg.encode(message)), NO_SIGPIPE)
     if sys.platform == "win32" or loopback.IS_USED:  # the lock can't be sent, so the other process releases it

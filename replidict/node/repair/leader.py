@@ -117,6 +117,7 @@ class RepairCoordinator:
         return index <= self._state.commit_index and (term == own_term or 0 in (term, own_term))
 
     def _admit(self, question: RepairQuestion) -> RepairVerdict:
+        """Tell a successor that it is a member, unless it has a vote and so must have run before."""
         if self._name_of(question.new_id) in self._state.members.voters:
             return RepairVerdict("elsewhere", "the repaired node has run before, so this directory is an older copy")
         return RepairVerdict("admitted", members=self._engine.members_are())

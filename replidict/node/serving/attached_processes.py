@@ -37,7 +37,7 @@ from replidict.node.relays.codec_relay import RelayedCodec
 from replidict.node.relays.relay import Relay
 from replidict.node.serving.copy_feed import CopyFeed, Subscriber
 from replidict.node.serving.local_clients import LocalClients
-from replidict.node.serving.log_feed import too_old
+from replidict.node.serving.log_feed import upgrade_advice
 from replidict.options import NO_NETWORK
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import user_id
@@ -301,7 +301,7 @@ class AttachedProcesses(CopyFeed[_Process]):
             node.engine.state.warn("an old program", f"refused to share {self._directory}: {why}")
             return msg.AttachRefused(why)
         if process.release.level < node.machine.level:
-            return msg.AttachRefused(too_old(process.release))
+            return msg.AttachRefused(upgrade_advice(process.release))
         was_waiting = not (message.cluster_id or message.applied)  # a waiting node gets a new id at each start
         is_same_node = was_waiting or message.node_id in ("", identity.node_id, node.last_repair.old_id)
         # The cluster id is empty if the process attached before the node became a member.

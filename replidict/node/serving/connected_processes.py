@@ -35,7 +35,7 @@ from replidict.node.admin import ClusterAdmin
 from replidict.node.raft_node import RaftNode
 from replidict.node.serving.copy_feed import CopyFeed, Subscriber
 from replidict.node.serving.effect_feed import EffectFeed
-from replidict.node.serving.log_feed import too_old
+from replidict.node.serving.log_feed import upgrade_advice
 from replidict.node.serving.token_feed import Allowance, TokenFeed
 from replidict.node.serving.token_holders import check_message, check_parts
 from replidict.runtime.logging_thread import Logger
@@ -208,7 +208,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
                 f"its release of replidict can't serve release {message.release}: use the same release on both"
             )
         if process.release.level < node.machine.level:
-            return msg.AttachRefused(too_old(process.release))
+            return msg.AttachRefused(upgrade_advice(process.release))
         if node.loaded_at is None:
             why = f"it is a new member, and has not received the cluster's data yet: check {node.needed}"
             return msg.AttachRefused(why, try_again=True)

@@ -370,6 +370,7 @@ class EffectFeed(Feed):
         self._wake()
 
     def _track(self, leases: list[int], requests: dict[int, str | None]) -> None:
+        """Begin to report on these leases, and on these requests for locks and jobs."""
         self._changed_leases.update(leases)
         self._changed_requests |= dict.fromkeys(requests)
         self._requests |= requests

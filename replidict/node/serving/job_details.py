@@ -15,7 +15,7 @@ def details_of(job: JobRecord, now: int) -> JobDetails:
     return JobDetails(job.state, job.priority, delay, job.attempts, job.unique, job.error)
 
 
-def importing(key: object, job: JobDetails) -> cmd.ImportJob:
+def import_command(key: object, job: JobDetails) -> cmd.ImportJob:
     """Return the write that makes a job of this key. A running job waits again, because its worker stays behind."""
     if not isinstance(key, str) or not is_numbered(key):
         raise ValueError(f"{brief(key)} is not the key of a job, which is a queue's prefix followed by {DIGITS} digits")

@@ -126,7 +126,7 @@ class LogFeed(Feed):
                     return False
                 self._state_sender = None
             elif self._release.level < engine.machine.level:  # the level has risen since the process was accepted
-                connection.send(msg.encode(msg.AttachRefused(too_old(self._release))))
+                connection.send(msg.encode(msg.AttachRefused(upgrade_advice(self._release))))
                 self.sent = applied
             elif self.sent >= self._node.store.log.start.index:
                 self.sent, body = self._feeds.entries_from(self.sent + 1)
@@ -195,7 +195,7 @@ class LogFeed(Feed):
         self._connection.send(msg.encode(complete_header))
 
 
-def too_old(release: Release) -> str:
+def upgrade_advice(release: Release) -> str:
     """Return the refusal for a process whose release can't read the cluster's log."""
     return (
         f"this program has release {release.version} of replidict, and the cluster has moved on to a later "

@@ -448,6 +448,7 @@ class TokenFeed(EffectFeed):
         return chain(update, self._after_update())
 
     def _after_update(self) -> Stream:
+        """Refund what an update was charged. This yields nothing, but runs only once the update has been sent."""
         self._refund("sending")
         yield from ()
 

@@ -224,6 +224,7 @@ class Replay(StateMachine):
             self.quotas.settle(self.items)
 
     def _segments(self, last: int) -> Iterator[list[Entry]]:
+        """Yield the entries up to `last`, a segment at a time. An error says which revisions can still be read."""
         try:
             yield from self.source.entries(self.applied_index, last)
         except StorageError as error:

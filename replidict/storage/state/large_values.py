@@ -44,7 +44,7 @@ def state_rows(file_format: int, database: str = "main") -> str:
 
 LARGE_BYTES = 16 * 1024
 """Values longer than this many bytes are stored separately. For shorter values, the extra row would cost more than it
-saves. Must be at least 255: `_large` can't find values of 255 bytes or less."""
+saves. Must be at least 255: `_large_spans` can't find values of 255 bytes or less."""
 
 _PUT_VALUE = ("INSERT INTO large_value(id, at, value) VALUES", "")
 DELETE_VALUE = ("DELETE FROM large_value WHERE id IN (VALUES", ")")
@@ -115,7 +115,7 @@ class LargeValues:
         values are also added to `waiting`, so that the state table can refer to them later."""
         index, term, command, committed, crc = row
         # A value's id consists of the entry's index and `ENTRY_BITS` bits for its number, which limits both.
-        spans = list(_large(index, command)) if index <= LAST_ENTRY else []
+        spans = list(_large_spans(index, command)) if index <= LAST_ENTRY else []
         if not spans:
             return row
         self._format.add_large()  # creates the tables if necessary
@@ -175,6 +175,7 @@ class LargeValues:
         return self._refer(rows, values_by_length) if values_by_length else rows
 
     def _release(self, rows: list[tuple[int, int]]) -> None:
+        """Delete these references, given as (position, id). Values that the log has dropped go to `released`."""
         still_in_log = ids(self._log.start.index + 1)[0]
         put(self._db, *_DELETE_STATE, [(position,) for position, _ in rows])
         self.released += [each for _, each in rows if each < still_in_log]
@@ -194,12 +195,12 @@ class LargeValues:
         return rows
 
 
-def _large(index: int, command: bytes) -> Iterator[tuple[int, int]]:
+def _large_spans(index: int, command: bytes) -> Iterator[tuple[int, int]]:
     """Yield the offset and the length of each large value in a log entry's command."""
     if b"\xc5" not in command and b"\xc6" not in command:
         return  # no value has more than 255 bytes, so skip the decoding, which is slow for many short commands
     end = 0
-    for value in values(cmd.decode_at(index, command)):
+    for value in _stored_values(cmd.decode_at(index, command)):
         if len(value) > LARGE_BYTES:
             start = _offset_of(value, command, end)
             end = start + len(value)
@@ -216,7 +217,7 @@ def _offset_of(value: bytes, command: bytes, after: int) -> int:
     return start
 
 
-def values(command: cmd.Command) -> Iterator[bytes]:
+def _stored_values(command: cmd.Command) -> Iterator[bytes]:
     """Yield the encoded values that a command may store, in the order in which they appear in it."""
     if isinstance(command, cmd.Batch):
         for operation in command.operations:
