@@ -9,7 +9,7 @@ import pytest
 from replidict import Options, ReplicatedDict
 from replidict.cli.local_node import LocalNode
 from replidict.errors import InUseError
-from replidict.node.lifecycle import opening
+from replidict.node.lifecycle import node_runner, opening
 from replidict.storage import last_run
 from replidict.storage.directory import Directory, level_of
 from tests.support.clusters import free_addresses
@@ -100,7 +100,7 @@ def test_a_program_waits_for_a_provisional_node_that_cannot_answer_yet(stopped, 
         return b"", []  # no answer
 
     monkeypatch.setattr(opening, "ask_holder", ask)
-    opening.locked(stopped).close()
+    node_runner.locked(stopped).close()
     assert len(asked) == 3
 
 

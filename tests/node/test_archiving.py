@@ -22,7 +22,7 @@ from replidict.contrib.prometheus import Collector
 from replidict.node import archiving
 from replidict.node.archiving import Archiving
 from replidict.node.cluster import founding_guard
-from replidict.node.lifecycle import node_runner
+from replidict.node.lifecycle import node_runner, opening
 from replidict.node.upload_origin import CHECKED
 from replidict.runtime.threads import clock
 from replidict.storage.archive import upload
@@ -61,7 +61,7 @@ def weather(monkeypatch):
     """Controls how the archive answers all nodes: with an `error`, as `is_full`, or not at all while `answers` is
     cleared. Hanging requests are released at the end."""
     weather = Weather()
-    monkeypatch.setattr(node_runner, "FollowedFolder", lambda folder: FragileFolder(folder.given, weather))
+    monkeypatch.setattr(opening, "FollowedFolder", lambda folder: FragileFolder(folder.given, weather))
     monkeypatch.setattr(archiving, "RETRY_AFTER", 0.05)
     yield weather
     weather.answers.set()

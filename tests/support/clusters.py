@@ -17,7 +17,7 @@ import pytest
 from replidict import Options, ReplicatedDict
 from replidict.api.internals import core_of, let_attach
 from replidict.client.rpc import Client
-from replidict.node.lifecycle import node_runner
+from replidict.node.lifecycle import node_runner, opening
 from replidict.node.raft_node import RaftNode
 from replidict.raft.engine import Engine
 from replidict.runtime.threads import Latch
@@ -154,7 +154,7 @@ def cluster(root: Path, count: int = 3, **arguments: Any) -> Iterator[list[Dict]
 def founding_as_before_2() -> Iterator[None]:
     """Within this block, a node with `peers=` and an empty directory is a member at once, as it was before 2.0."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(node_runner, "_bootstrap", lambda directory, settings: founded_by(settings.founders))
+        patch.setattr(opening, "_bootstrap", lambda directory, settings: founded_by(settings.founders))
         patch.setattr(node_runner, "take_correction", lambda store, address, new_id: None)
         yield
 
