@@ -137,8 +137,7 @@ def new_database(path: Path) -> Iterator[sqlite3.Connection]:
     """Create an empty database with `make_private`, and connect to it. SQLite writes no journal and syncs nothing, so
     nobody may read the file before it is complete."""
     make_private(path)
-    with open_database(
-        sqlite_uri(path)
-    ) as db:  # given a plain path, some builds of SQLite can't attach a file by its URI
+    # Given a plain path, some builds of SQLite can't attach a file by its URI.
+    with open_database(sqlite_uri(path)) as db:
         db.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
         yield db
