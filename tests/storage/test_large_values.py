@@ -77,9 +77,9 @@ def test_every_value_of_a_command_is_known() -> None:
     ]  # fmt: skip
     storing_nothing: list[cmd.Operation] = [cmd.Delete(b"k"), cmd.PopItem(), cmd.Take(b"k"), cmd.Expire(b"k", 1)]
     increments: list[cmd.Operation] = [cmd.Increment(b"k", b"1", b"1"), cmd.IncrementExpiring(b"k", b"1", b"1", 1)]
-    found = b"".join(large_values.values(cmd.Batch(1, 1, 0, [*writes, *storing_nothing, *increments, *others])))
+    found = b"".join(large_values.stored_values(cmd.Batch(1, 1, 0, [*writes, *storing_nothing, *increments, *others])))
     assert found == b"12345cd67890ab890e"
-    assert list(large_values.values(cmd.NoOp())) == []
+    assert list(large_values.stored_values(cmd.NoOp())) == []
 
     # The lists above must cover every type of operation that stores a value.
     fields = {"value", "items", "operation", "writes"}

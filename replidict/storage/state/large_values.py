@@ -200,7 +200,7 @@ def _large_spans(index: int, command: bytes) -> Iterator[tuple[int, int]]:
     if b"\xc5" not in command and b"\xc6" not in command:
         return  # no value has more than 255 bytes, so skip the decoding, which is slow for many short commands
     end = 0
-    for value in _stored_values(cmd.decode_at(index, command)):
+    for value in stored_values(cmd.decode_at(index, command)):
         if len(value) > LARGE_BYTES:
             start = _offset_of(value, command, end)
             end = start + len(value)
@@ -217,7 +217,7 @@ def _offset_of(value: bytes, command: bytes, after: int) -> int:
     return start
 
 
-def _stored_values(command: cmd.Command) -> Iterator[bytes]:
+def stored_values(command: cmd.Command) -> Iterator[bytes]:
     """Yield the encoded values that a command may store, in the order in which they appear in it."""
     if isinstance(command, cmd.Batch):
         for operation in command.operations:
