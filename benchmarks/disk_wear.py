@@ -41,7 +41,7 @@ def whole_day(count: int, size: int, progress: Progress) -> None:
             runner = core_of(d).runner
             assert isinstance(runner, NodeRunner)
             automatic = runner.parts.automatic
-            automatic.stop()
+            automatic.worker.close()
             for start in range(0, count, 1000):
                 d.update({f"key-{number}": os.urandom(size) for number in range(start, start + 1000)})
             automatic._take_or_put_off()
