@@ -23,7 +23,7 @@ from replidict.runtime.operating_system import drop_cached
 from replidict.storage.archive.files import SegmentFile, SnapshotFile
 from replidict.storage.archive.node_files import check_file
 from replidict.storage.archive.places import Folder
-from replidict.storage.atomic_files import connected
+from replidict.storage.atomic_files import open_database
 from replidict.storage.damage import is_unreadable
 from replidict.storage.database import check_inside, refusing
 from replidict.storage.lost_files import FilesLostError
@@ -48,22 +48,10 @@ class FileCheck:
         self._folder = Folder(environment.directory)
         self._clock = environment.clock
         self._rate = rate
-        self._worker = environment.new_background("check")
+        self.worker = environment.new_background("check")
         self._history_due = -inf
         self._hashes: dict[str, bytes] = {}  # of the intact files; comparing a hash needs no GIL, unlike checking rows
         self._damaged: set[str] = set()
-
-    def begin(self) -> None:
-        """Run the check in the background."""
-        self._worker.put("check", self.run)
-
-    def stop(self) -> None:
-        """Begin no further check. Called by the node's thread, or in a forked child."""
-        self._worker.close()
-
-    def join(self, timeout: float) -> None:
-        """Wait until the check has ended, for at most `timeout` seconds."""
-        self._worker.join(timeout)
 
     def run(self) -> None:
         """Check the database, and the history if that is due."""
@@ -77,7 +65,7 @@ class FileCheck:
     def _check_database(self) -> None:
         uri = self._node.store.file.uri
         try:
-            with self._backups.reading(), refusing(path_of(uri)), connected(uri) as db:
+            with self._backups.reading(), refusing(path_of(uri)), open_database(uri) as db:
                 db.set_progress_handler(self._should_stop, SQLITE_STEPS)
                 db.execute("BEGIN")
                 check_inside(db, path_of(uri))

@@ -16,10 +16,10 @@ from replidict.messages.peer_messages import Entry
 from replidict.node.backups import Backups
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
-from replidict.storage.archive.node_files import CHECKED, SEEN
+from replidict.storage.archive.node_files import CHECKED, SEEN, noted
 from replidict.storage.archive.places import Folder
 from replidict.storage.archive.upload import NodeFacts, UploadOrigin
-from replidict.storage.atomic_files import make_private, private, remove
+from replidict.storage.atomic_files import make_private, owner_only_opener, remove
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.disk_space import spare_reserve
 from replidict.storage.snapshot import Snapshot
@@ -44,8 +44,8 @@ class NodeOrigin(UploadOrigin):
         self.stalled_at = None
         with suppress(OSError, ValueError):
             self.stalled_at = int((directory / ATTEMPT).read_bytes())
-        self.seen_folder = self._read_note(SEEN)
-        self.checked_snapshot = self._read_note(CHECKED)
+        self.seen_folder = noted(directory / SEEN)
+        self.checked_snapshot = noted(directory / CHECKED)
         for file in directory.glob(f"{UPLOADING}*"):
             remove(file)
 
@@ -59,11 +59,6 @@ class NodeOrigin(UploadOrigin):
         self.checked_snapshot = snapshot
         self._write_note(CHECKED, snapshot)
 
-    def _read_note(self, name: str) -> str | None:
-        with suppress(OSError):
-            return os.fsdecode((self._directory / name).read_bytes())
-        return None
-
     def _write_note(self, name: str, text: str) -> None:
         directory = Folder(self._directory)
         directory.may_create = False
@@ -76,13 +71,14 @@ class NodeOrigin(UploadOrigin):
         if index is None:
             remove(path)
             return
-        with suppress(OSError), open(path, "wb", opener=private) as file:  # a full disk must not stop the upload
+        # A full disk must not stop the upload.
+        with suppress(OSError), open(path, "wb", opener=owner_only_opener) as file:
             file.write(b"%d" % index)
 
     @override
     def facts(self) -> NodeFacts:
         node = self._node
-        machine = self._node.machine
+        machine = node.machine
         return NodeFacts(node.origin, node.store.member.identity.cluster_id, machine.applied_index, machine.revision)
 
     @override

@@ -117,6 +117,7 @@ class RepairCoordinator:
         return index <= self._state.commit_index and (term == own_term or 0 in (term, own_term))
 
     def _admit(self, question: RepairQuestion) -> RepairVerdict:
+        """Tell a successor that it is a member, unless it has a vote and so must have run before."""
         if self._name_of(question.new_id) in self._state.members.voters:
             return RepairVerdict("elsewhere", "the repaired node has run before, so this directory is an older copy")
         return RepairVerdict("admitted", members=self._engine.members_are())
@@ -138,7 +139,7 @@ class RepairCoordinator:
         """Return the checks for the damaged node that asks: a call back to its address, and the last heartbeat round
         before its question. If there are no recent ones from this term, begin them, which starts the call."""
         state = self._state
-        now = self._state.clock()
+        now = state.clock()
         oldest_valid = now - CALL_VALID - state.options.election_timeout
         self._inquiries = {
             key: inquiry

@@ -37,7 +37,7 @@ from replidict.node.relays.codec_relay import RelayedCodec
 from replidict.node.relays.relay import Relay
 from replidict.node.serving.copy_feed import CopyFeed, Subscriber
 from replidict.node.serving.local_clients import LocalClients
-from replidict.node.serving.log_feed import too_old
+from replidict.node.serving.log_feed import upgrade_advice
 from replidict.options import NO_NETWORK
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import user_id
@@ -137,10 +137,9 @@ class AttachedProcesses(CopyFeed[_Process]):
         directory: Path,
         cluster: ClusterAdmin,
         backups: Backups,
-        security: msg.SecuritySettings,
+        settings: msg.NodeSettings,
         node_process: NodeProcessState | None,
         clients: LocalClients,
-        has_archive: bool,
     ) -> None:
         """Start accepting connections. `node_process` is given only in a process dedicated to running the node. Raises
         `ReplidictError` if the socket can't be opened."""
@@ -158,8 +157,7 @@ class AttachedProcesses(CopyFeed[_Process]):
         self._directory = directory
         self._backups = backups
         self._clients = clients
-        self._security = security
-        self._has_archive = has_archive
+        self._settings = settings
         self._node_process = node_process
         self._codec_relay = None if node_process is None else node_process.codec
         self._discover_relay = None if node_process is None else node_process.source
@@ -267,11 +265,11 @@ class AttachedProcesses(CopyFeed[_Process]):
             address=identity.address,
             settings=None if self._node_process is None else self._node_process.settings,
             alone=node.is_founder_alone,
-            security=self._security,
+            security=self._settings.security,
             wants_codec=self._codec_relay is not None and may_start_thread,
             wants_discover=self._discover_relay is not None,
             level=LEVEL,
-            has_archive=self._has_archive,
+            has_archive=self._settings.archive is not None,
         )
         self._send(process, reply)
         if not message.in_use:
@@ -303,7 +301,7 @@ class AttachedProcesses(CopyFeed[_Process]):
             node.engine.state.warn("an old program", f"refused to share {self._directory}: {why}")
             return msg.AttachRefused(why)
         if process.release.level < node.machine.level:
-            return msg.AttachRefused(too_old(process.release))
+            return msg.AttachRefused(upgrade_advice(process.release))
         was_waiting = not (message.cluster_id or message.applied)  # a waiting node gets a new id at each start
         is_same_node = was_waiting or message.node_id in ("", identity.node_id, node.last_repair.old_id)
         # The cluster id is empty if the process attached before the node became a member.
