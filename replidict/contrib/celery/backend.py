@@ -78,7 +78,7 @@ class ReplidictBackend(KeyValueStoreBackend):
         return isinstance(exc, ClusterUnavailable)
 
     def ensure_quota(self) -> None:
-        """Set the quota of the results, or warn that it is missing. If this fails, the first result does it."""
+        """Set the quota for `max_bytes`, or warn that it is missing. If this fails, the first result does it."""
         with suppress(ReplidictError):
             quota_of(self._cluster).ensure()
 

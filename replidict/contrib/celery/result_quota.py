@@ -1,4 +1,4 @@
-"""`ResultQuota`: keeps results that nobody reads from filling the dict, and warns when they are evicted early."""
+"""`ResultQuota`: sets the quota that `max_bytes` asks for, and warns when any quota evicts results early."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import lru_cache
+from math import inf
 from typing import Any
 
 from kombu.exceptions import KombuError
@@ -15,9 +16,6 @@ from kombu.exceptions import KombuError
 from replidict import DictFull
 from replidict.contrib.celery.site import ClusterAccess, Dict, logger
 from replidict.contrib.quota import ensure_quota
-
-SHARE = 4
-"""By default, results may take the dict's limit divided by this."""
 
 CHECK_EVERY = 10.0
 """A process looks for evictions after this many seconds."""
@@ -38,18 +36,13 @@ class ResultQuota:
     def __init__(self, cluster: ClusterAccess) -> None:
         self._cluster = cluster
         self._prefix = cluster.folder("results")
-        self._max_bytes = cluster.max_bytes
         self._check_at = 0.0
         self._bytes_until_check = 0.0
 
     def ensure(self) -> None:
-        """Set the quota, unless that has been done."""
-        d = self._cluster.open()
-        if self._max_bytes is None:
-            d.barrier()
-            self._max_bytes = (d.status().max_dict_bytes or 0) // SHARE or None  # a new cluster has no limit yet
-        if self._max_bytes is not None:
-            ensure_quota(d, self._prefix, self._max_bytes, replace=self._cluster.max_bytes is not None)
+        """Set the quota if the URL has `max_bytes`. Without it, a quota that the results already have stays."""
+        if self._cluster.max_bytes is not None:
+            ensure_quota(self._cluster.open(), self._prefix, self._cluster.max_bytes)
 
     def before_write(self, d: Dict, size: int, decode: Callable[[Any], Any]) -> None:
         """Call this before a result of `size` bytes is stored."""
@@ -59,8 +52,7 @@ class ResultQuota:
         self.ensure()
         quota = next((each for each in d.quotas() if each.prefix == self._prefix), None)
         self._check_at = time.monotonic() + CHECK_EVERY
-        max_bytes = quota.max_bytes if quota else self._max_bytes
-        self._bytes_until_check = (max_bytes or 0) / CHECKS_PER_QUOTA
+        self._bytes_until_check = quota.max_bytes / CHECKS_PER_QUOTA if quota else inf
         if quota is None:
             return
         is_nearly_full = quota.used_bytes + size >= 0.9 * quota.max_bytes
@@ -75,7 +67,8 @@ class ResultQuota:
                 logger.warning(
                     "results now last only about %.0f s, because the oldest are evicted from their quota of %d bytes. "
                     "Their tasks then look PENDING. Use ignore_result=True for results that nobody reads, or raise "
-                    "the quota with max_bytes= in the URL or with: replidict quota set %s SIZE --evict",
+                    "the quota with max_bytes= in the URL. To keep all results, leave max_bytes= out, and run: "
+                    "replidict quota remove %s",
                     self._oldest_age(d, decode),
                     max_bytes,
                     shlex.quote(self._prefix),

@@ -1,17 +1,17 @@
 """`RoomCheck`: refuses a message while there is still room to finish the tasks that were accepted.
 
-That room depends on the backlog. A long one needs a fixed share of the dict, and all that the results may still take. A
+That room depends on the backlog. A long one needs a fixed share of the dict, and a reserve for its results. A
 short one needs only a few times its own size, so a dict that holds much other data still takes tasks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from statistics import mean
+from sys import getsizeof
 
 from celery import current_task
 
-from replidict import DictFull, Quota
-from replidict.contrib.celery.result_quota import SHARE
+from replidict import DictFull
 from replidict.contrib.celery.site import ClusterAccess, Dict, is_in_task
 
 SENDER_SHARE = 0.9
@@ -25,11 +25,17 @@ NEXT_STEP_SHARE = 0.97
 """How much may be in use for a task's first message, such as the next step of its chain. That message only takes the
 place of the task's own, so it need not leave room for results."""
 
+RESULTS_SHARE = 0.25
+"""How much of the dict's limit is reserved for the results of a long backlog, unless their quota allows less."""
+
 IDLE_EXTRA = 0.04
 """How much more than `SENDER_SHARE` or `TASK_SHARE` may be in use while the queues are empty."""
 
 WRITES_PER_TASK = 2
 """A queued task needs room for this many values: its result, and the next step of its chain."""
+
+SAMPLE = 10
+"""How many results are read to estimate the size of one. Task ids are random, and so are the first keys."""
 
 CHECKS_PER_LIMIT = 10_000
 """How often a channel looks at the size of the dict while it sends as many bytes as the dict's limit."""
@@ -53,7 +59,7 @@ class RoomCheck:
             return
         status = d.status()
         limit = status.max_dict_bytes or 0
-        if limit and status.dict_bytes > SENDER_SHARE * limit - limit // SHARE:
+        if limit and status.dict_bytes > (SENDER_SHARE - RESULTS_SHARE) * limit:
             d.barrier()  # the size may be out of date
             used = d.status().dict_bytes
             if not self._has_room(d, used, limit, size):
@@ -69,22 +75,20 @@ class RoomCheck:
         if is_in_task() and not current_task.request.children:
             return used <= NEXT_STEP_SHARE * limit
         free = (TASK_SHARE if is_in_task() else SENDER_SHARE) * limit - used
-        quotas = d.quotas()
-        if self._growth_of_results(quotas, limit // SHARE) <= free:
+        if self._reserve_for_results(d, RESULTS_SHARE * limit) <= free:
             return True
-        return self._need_of_backlog(d, quotas, size) <= free + IDLE_EXTRA * limit
+        return self._need_of_backlog(d, size) <= free + IDLE_EXTRA * limit
 
-    def _need_of_backlog(self, d: Dict, quotas: Iterable[Quota], size: int) -> float:
+    def _need_of_backlog(self, d: Dict, size: int) -> float:
         """Estimate how many bytes the queued tasks will write, from this message's size and the stored results."""
         tasks = sum(each.waiting + each.delayed + each.running for each in d.sub(self._queues).queues().values())
-        stored = sum(each.used_bytes for each in quotas if each.prefix == self._results)
-        result_size = stored / max(len(d.sub(self._results)), 1)
-        return tasks * WRITES_PER_TASK * max(size, result_size)
+        result_sizes = [getsizeof(result) for _, result in d.scan(self._results, limit=SAMPLE)]
+        return tasks * WRITES_PER_TASK * max(size, mean(result_sizes or [0]))
 
-    def _growth_of_results(self, quotas: Iterable[Quota], most: int) -> int:
-        """Return by how many bytes the results can still grow before they reach their quota, or `most`."""
+    def _reserve_for_results(self, d: Dict, most: float) -> float:
+        """Return how many bytes to keep free for results: `most`, or less if they reach their quota earlier."""
         growth = {prefix: max_bytes or most for prefix, max_bytes in expected_quotas.copy().items()}
-        for quota in quotas:
+        for quota in d.quotas():
             if quota.prefix in growth or quota.prefix == self._results:
                 growth[quota.prefix] = max(min(quota.max_bytes, most) - quota.used_bytes, 0)
         return min(sum(growth.values()), most)

@@ -7,7 +7,7 @@ The keys under the prefix:
     routes/bindings/EXCHANGE/...        which queues an exchange routes to
     routes/listeners/EXCHANGE/...       who listens to broadcasts; each key has its listener's lease
     broadcasts/EXCHANGE/...             only ever seen by watches
-    results/TASK                        the only keys with a quota
+    results/TASK                        the only keys that `max_bytes` evicts
     reply-queues/QUEUE                  when a queue of `rpc://` expires
     groups/GROUP, chords/GROUP/...
     APP/...                             beat
@@ -45,7 +45,7 @@ from replidict import (
 from replidict.api.for_adapters import max_bytes_of, prefixes_to_copy, with_timeout
 from replidict.contrib.opened import opener
 from replidict.contrib.settings import CHOICES, is_url, settings_of
-from replidict.errors import MissingRight, TooManyQueues, ValueTooLarge
+from replidict.errors import MissingRight, QuotaFull, TooManyQueues, ValueTooLarge
 
 logger = logging.getLogger("replidict.contrib.celery")
 
@@ -79,7 +79,8 @@ class ClusterUnavailable(ConnectionError):
 
 
 class MaybeSent(OperationalError):
-    """A message may have been sent, or may still be. This is no connection error, so kombu doesn't send it again."""
+    """A message may have been sent, or may still be. This is no connection error, so kombu doesn't send it again.
+    But a worker of Celery 5.7 does, if it is the next step of a chain."""
 
 
 class MessageTooLarge(EncodeError, EncodingError):
@@ -219,6 +220,11 @@ class ClusterAccess:
             return MessageTooLarge(f"{error}. To raise the limit, set max_value_bytes on all nodes and in both URLs")
         if isinstance(error, MissingRight):
             return MissingRight(f"{error}: Celery needs write access to {self.prefix}")
+        if isinstance(error, DictFull) and not isinstance(error, QuotaFull):
+            return DictFull(
+                f"{error}. If Celery's results fill the dict, set task_ignore_result for those that nobody reads, or "
+                "lower result_expires. With max_bytes= in the result backend's URL, the oldest are evicted instead"
+            )
         is_refusal = isinstance(error, EncodingError | DictFull | DiskFull | TooManyQueues)
         return error if is_refusal else ClusterUnavailable(str(error))
 

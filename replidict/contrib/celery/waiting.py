@@ -72,11 +72,12 @@ class StateWait:
     def _follow(self, d: Dict) -> Generator[tuple[str, int, Any]]:
         """Yield the key, revision and value of each awaited key's current state, and then of each change. Ends when the
         caller has removed all keys from `_keys`."""
+        # The first read gets some time even if the deadline has passed, so that a finished result is still returned.
+        seconds = min(max(self._deadline - time.monotonic(), READ_WITHIN), OUTAGE_MAX)
+        d.barrier(timeout=seconds)  # or the read, or a watch that begins in the past, may show a forgotten result
         with ExitStack() as stack:
             # Start watching before the read, so that no change is missed.
             watches = [stack.enter_context(closing(watch)) for watch in self._open_watches(d)]
-            # The read gets some time even if the deadline has passed, so that a finished result is still returned.
-            seconds = min(max(self._deadline - time.monotonic(), READ_WITHIN), OUTAGE_MAX)
             current = Lookup(d, linearizable=False, timeout=seconds).keys(list(self._keys))
             for key, stored in current.items():
                 yield key, stored.revision, stored.value()

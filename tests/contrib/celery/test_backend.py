@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import sys
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, nullcontext
 
 import pytest
@@ -12,9 +13,11 @@ from celery._state import _task_stack
 from celery.app.task import Context
 
 from replidict import DictFull, NotCommitted, ReplicatedDict
-from replidict.contrib.celery import waiting
+from replidict.contrib.celery import result_quota, waiting
 from replidict.contrib.celery.site import cluster_of
 from tests.contrib.celery.shop import TIMEOUT, app_for
+from tests.support.adapters import close_dicts as close_dicts
+from tests.support.clusters import standing_still
 
 pytestmark = pytest.mark.slow
 
@@ -105,6 +108,32 @@ def test_get_keeps_its_timeout(node, app):
     node.close()
     with pytest.raises(exceptions.TimeoutError):
         app.AsyncResult("a").get(0.01)
+
+
+def test_get_does_not_return_a_forgotten_result(replidict_cluster):
+    """After `forget` has returned, `get` finds no result, even through a node that has not heard of that yet."""
+    leader = replidict_cluster.leader()
+    follower = (leader + 1) % 3
+    addresses = [replidict_cluster[each].status().address for each in (leader, follower)]
+    one, other = (app_for(f"replidict://?connect={each}&timeout=60") for each in addresses)
+    one.backend.mark_as_done("report", "yesterday")
+    assert other.AsyncResult("report").state == "SUCCESS"
+    replidict_cluster.partition({0, 1, 2} - {follower})
+    one.AsyncResult("report").forget()
+    with pytest.raises(exceptions.TimeoutError):
+        other.AsyncResult("report").get(0.01)
+
+
+def test_get_does_not_replay_a_forgotten_result(node, app):
+    """`get` doesn't see a result that was stored and forgotten before the call, even if its process lags."""
+    app.backend.mark_as_done("other", "yesterday")
+    with ThreadPoolExecutor() as pool, standing_still(app.backend._cluster.open()):
+        node["celery/results/report"] = node["celery/results/other"]
+        del node["celery/results/report"]
+        result = pool.submit(app.AsyncResult("report").get, 1)
+        wait([result], timeout=0.3)  # time to begin a watch at the outdated revision
+    with pytest.raises(exceptions.TimeoutError):
+        result.result()
 
 
 def test_waiting_is_not_for_errors_that_stay(url, tmp_path):
@@ -215,9 +244,10 @@ def test_a_backlog_leaves_room_to_finish_tasks(node, token_url):
 
 @pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
 @pytest.mark.parametrize("sender", ["program", "task"])
-def test_a_backlog_leaves_room_for_the_quota_of_results(node, app, sender):
+def test_a_backlog_leaves_room_for_the_quota_of_results(node, url, sender):
     """A backlog of tasks leaves enough room for the results to fill their quota, even if no worker has set that quota
     yet. A running task can then still send the next one."""
+    app = app_for(f"{url}&max_bytes={SMALL_LIMIT // 4}")
     total = app.tasks["total"]
     large = "x" * 20_000
     with running(total) if sender == "task" else nullcontext(), pytest.raises(DictFull):
@@ -249,6 +279,15 @@ def test_a_short_backlog_needs_little_room(node, app, share):
     for number in range(sent):
         app.backend.mark_as_done(f"task-{number}", "x" * 2000)
     assert sent > 2
+
+
+def test_a_result_without_a_quota_costs_no_query(app, monkeypatch):
+    """A worker looks for a quota now and then, and not before each result."""
+    monkeypatch.setattr(result_quota, "CHECK_EVERY", TIMEOUT)
+    app.backend.mark_as_done("first", 1)
+    monkeypatch.delattr(ReplicatedDict, "quotas")
+    app.backend.mark_as_done("second", 2)
+    assert app.AsyncResult("second").result == 2
 
 
 def test_details_that_do_not_fit_are_left_out(url, caplog):
@@ -307,9 +346,34 @@ def test_a_slow_chord_keeps_its_first_parts(node, app):
 
 
 @pytest.mark.parametrize("node", [LIMIT], indirect=True)
-def test_unread_results_stop_neither_tasks_nor_chords(node, app, caplog):
-    """Results are limited to a quarter of the dict, and old ones are evicted with one warning. The parts of unfinished
-    chords and saved groups are kept."""
+@pytest.mark.parametrize("backlog", [1, 8])
+def test_no_result_is_evicted_by_default(node, token_url, caplog, backlog):
+    """Without `max_bytes`, results may take most of the dict. Sending then raises `DictFull` and says what to do, while
+    the results of all accepted tasks still fit, although they are much larger than the messages."""
+    app = app_for(token_url)
+    result = "x" * (LIMIT // 100)
+    sent = []
+
+    def work():
+        for task_id in sent[len(node.sub("celery/results/")) :]:
+            app.backend.mark_as_done(task_id, result)
+        app.control.purge()
+
+    with pytest.raises(DictFull, match=r"was not sent.*task_ignore_result.*max_bytes="):
+        for number in range(200):
+            sent.append(app.send_task("text").id)
+            if number % backlog == 0:
+                work()
+    work()
+    assert len(sent) > 75 and all(app.AsyncResult(each).result == result for each in sent)
+    assert not node.quotas() and "quota" not in caplog.text
+
+
+@pytest.mark.parametrize("node", [LIMIT], indirect=True)
+def test_max_bytes_evicts_only_results(node, url, caplog):
+    """With `max_bytes`, old results are evicted with one warning. The parts of unfinished chords and saved groups are
+    kept."""
+    app = app_for(f"{url}&max_bytes={LIMIT // 4}")
     parts = [app.AsyncResult("part-0"), app.GroupResult("inner", [app.AsyncResult("part-1")])]
     app.backend.apply_chord(("chord", parts), None)
     app.backend.set_chord_size("chord", 2)
@@ -326,13 +390,15 @@ def test_unread_results_stop_neither_tasks_nor_chords(node, app, caplog):
 
 
 def test_who_sets_the_quota(node, url, token_url, caplog):
-    """A backend with a token can't set the quota for results, so it warns once. Without a token, it keeps an existing
-    quota, unless the URL has `max_bytes`."""
+    """Only `max_bytes` sets a quota for the results, and without it, an existing quota stays. A backend with a token
+    can't set one, so it warns once."""
+    app_for(url).backend.mark_as_done("first", 1)
+    assert not node.quotas()
     for task in "ab":
-        app_for(token_url).backend.mark_as_done(task, 1)
+        app_for(f"{token_url}&max_bytes=1MiB").backend.mark_as_done(task, 1)
     assert caplog.text.count("replidict quota set celery/results/") == 1
     node.set_quota("celery/results/", 10**6, evict=True)
-    app_for(url).backend.mark_as_done("c", 1)
+    app_for(f"{url}&copy=false").backend.mark_as_done("c", 1)
     assert node.quotas()[0].max_bytes == 10**6
     app_for(f"{url}&max_bytes=2MiB").backend.mark_as_done("d", 1)
     assert node.quotas()[0].max_bytes == 2 * 2**20
