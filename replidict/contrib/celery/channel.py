@@ -25,7 +25,7 @@ from replidict import DictFull, DiskFull, JobCounts, ReplidictError
 from replidict.api.for_adapters import BATCH_MAX, Prefetched, Prefetcher, has_failed, has_token, prefetcher_of
 from replidict.contrib.celery.broadcasts import BroadcastListener, broadcast, is_pattern
 from replidict.contrib.celery.chunks import Payload, QueueChunks, chunks_of, may_be_split
-from replidict.contrib.celery.etas import EtaLimit, seconds_until_eta
+from replidict.contrib.celery.etas import EtaLimit
 from replidict.contrib.celery.reply_queues import (
     evict_reply_queues,
     forget_reply_queue,
@@ -142,19 +142,17 @@ class ReplidictChannel(virtual.Channel):
 
     @override
     def _purge(self, queue: str) -> int:
-        """Remove the waiting and the delayed jobs, except those that wait for an ETA. Returns how many."""
+        """Remove the jobs that no worker holds, with their chunks. Returns how many."""
 
         def purge(d: Dict) -> int:
-            """Delete the waiting and delayed jobs, and their chunks, except scheduled ones. Returns how many."""
             d.barrier()
             prefix = self._prefix(queue)
             removed = 0
             for state in ("delayed", "waiting"):
                 after = 0
                 while jobs := d.queue(prefix).scan(state, after=after, limit=PAGE):
-                    unwanted = [job for job in jobs if state == "waiting" or not _is_scheduled(job.value)]
-                    removed += d.delete_many(f"{prefix}{job.number:016}" for job in unwanted)
-                    chunk_ids = [_chunks_in(job.value) for job in unwanted]
+                    removed += d.delete_many(f"{prefix}{job.number:016}" for job in jobs)
+                    chunk_ids = [_chunks_in(job.value) for job in jobs]
                     QueueChunks(self._cluster, d, queue).remove(filter(None, chunk_ids))
                     if len(jobs) < PAGE:
                         break
@@ -202,7 +200,7 @@ class ReplidictChannel(virtual.Channel):
         row = list(self.typeof(exchange).prepare_bind(queue, exchange, routing_key, arguments))
 
         def store(d: Dict) -> None:
-            if d.get(key) != row:
+            if d.get(key, linearizable=True) != row:
                 d.set(key, row)
 
         try:
@@ -577,14 +575,6 @@ class ReplidictChannel(virtual.Channel):
                 self._jobs = lost_jobs
             self._prefetcher.close()
         super().close()
-
-
-def _is_scheduled(text: str) -> bool:
-    """Whether a delayed job waits for its ETA, and not only for the backoff after its worker has died."""
-    try:
-        return seconds_until_eta(_decode(text)) > 0
-    except (ValueError, TypeError):
-        return False
 
 
 def _chunks_in(text: str) -> str | None:

@@ -61,6 +61,7 @@ class ReplidictTransport(virtual.Transport):
         self._is_interrupted = False
         self._check_at = 0.0
         self._hub: Any = None
+        self._timer: Any = None
         self._sockets: tuple[socket.socket, socket.socket] | None = None  # the event loop reads the first one
 
     @cached_property
@@ -178,6 +179,8 @@ class ReplidictTransport(virtual.Transport):
         self._sockets = sockets
         loop.add_reader(sockets[0].fileno(), self._on_wake, sockets[0])
         loop.on_tick.add(self._step)
+        # While a task waits for its ETA, the loop would sleep for ten seconds, and notice a shutdown only then.
+        self._timer = loop.call_repeatedly(CHECK_EVERY, self.wake)
         sockets[1].send(b"!")
 
     @override
@@ -187,6 +190,7 @@ class ReplidictTransport(virtual.Transport):
         self._hub = None
         if sockets is not None:
             loop.on_tick.discard(self._step)
+            self._timer.cancel()
             if sockets[0].fileno() in loop.readers:  # a closed loop would open a new poller
                 loop.remove(sockets[0].fileno())
             for each in reversed(sockets):  # the writing end first, or `wake` could cause SIGPIPE

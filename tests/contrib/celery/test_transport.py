@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -13,6 +13,8 @@ from unittest.mock import Mock, patch
 import pytest
 from celery.exceptions import ImproperlyConfigured
 from kombu import Connection, Consumer, Exchange, Queue
+from kombu.asynchronous import Hub
+from kombu.asynchronous.timer import Timer
 from kombu.common import Broadcast
 from kombu.exceptions import EncodeError, OperationalError
 
@@ -27,7 +29,7 @@ from replidict.contrib.celery.worker import ConsumerStep
 from replidict.fsm.commands import EndLeases
 from replidict.local_copy import leases, locks
 from tests.contrib.celery.shop import TIMEOUT, app_for
-from tests.support.clusters import wait_until
+from tests.support.clusters import standing_still, wait_until
 from tests.support.internals import copy_of
 
 pytestmark = pytest.mark.slow
@@ -348,8 +350,8 @@ def test_a_foreign_job_is_set_aside(node, connection):
 
 @pytest.mark.parametrize(("limit", "zone"), [("HELD_MAX", UTC), ("HELD_MAX", None), ("HELD_BY_ALL_MAX", UTC)])
 def test_tasks_with_an_eta_do_not_use_up_a_token(node, connection, monkeypatch, limit, zone):
-    """Workers hold only a limited number of tasks with an ETA. The others are delayed in the queue, where they are
-    neither counted nor purged."""
+    """Workers hold only a limited number of tasks with an ETA. The others are delayed in the queue, where they
+    don't count as a backlog, but can be purged."""
     monkeypatch.setattr(etas, limit, 2)
     monkeypatch.setattr(etas, "COUNT_WITHIN", TIMEOUT)
     send(connection, "other", 1, 2)
@@ -368,11 +370,12 @@ def test_tasks_with_an_eta_do_not_use_up_a_token(node, connection, monkeypatch, 
         assert list(iter(lambda: receiver.next().payload, "now")) == held
     wait_until(lambda: counts(node, "a").delayed == 5 - len(held), "the others are delayed")
 
-    # The delayed tasks are not counted, and survive both purging and deleting the queue if it is empty.
+    # The delayed tasks are not counted, and survive deleting the queue if it is empty.
     channel = connection.default_channel
-    assert channel.queue_declare("a").message_count == channel.queue_purge("a") == 0
+    assert channel.queue_declare("a").message_count == 0
     channel.queue_delete("a", if_empty=True)
-    assert counts(node, "a").delayed == 5 - len(held)
+    assert channel.queue_purge("a") == 5 - len(held)
+    assert counts(node, "a") == (0, 0, len(held) + 1, 0)
 
 
 @pytest.mark.parametrize(("protocol", "year"), [(1, 2100), (2, 9999)])
@@ -591,6 +594,29 @@ def test_a_topic_reaches_queues_that_others_have_bound(node, connection):
     assert queue.get(no_ack=True).payload == "eu.new" and queue.get() is None
     queue.delete()
     assert not node and not node.queues()
+
+
+def test_a_queue_is_bound_again_although_the_copy_lags(node, connection):
+    """Binding a queue works even if this process still sees the binding that another one has just removed."""
+    queue = Queue("a", Exchange("orders", "direct"), "new")(connection)
+    queue.declare()
+    with ThreadPoolExecutor() as pool, standing_still(connection.transport.cluster.open()):
+        del node["celery/routes/bindings/orders/a/new"]
+        binding = pool.submit(queue.queue_bind)
+        wait([binding], timeout=0.3)  # time for a call that trusts its copy to return
+    binding.result()
+    send(connection, "new", 1, exchange="orders")
+    assert queue.purge() == 1
+
+
+def test_the_event_loop_takes_a_turn_every_second(connection):
+    """A worker notices a shutdown soon, even if its only timer is for a distant ETA. Closing ends those turns."""
+    with closing(Hub(Timer(max_interval=10))) as hub:  # as in a worker
+        hub.call_later(3600, print)
+        connection.register_with_event_loop(hub)
+        assert hub.fire_timers() <= 1
+        connection.close()
+        wait_until(lambda: hub.fire_timers() == 10, "the loop may sleep for its longest time")
 
 
 def test_errors_say_what_to_do(connection, token_url):
