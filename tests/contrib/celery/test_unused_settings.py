@@ -1,8 +1,9 @@
-"""Each setting works, doesn't apply, or gives one warning. `test_settings.py` has those that are refused."""
+"""Each setting works, doesn't apply, gives one warning, or is refused. `test_settings.py` has more refusals."""
 
 import re
 
 import pytest
+from celery.exceptions import ImproperlyConfigured
 from kombu import Queue
 from kombu.transport import redis
 
@@ -21,7 +22,6 @@ pytestmark = pytest.mark.slow
         ({"broker_transport_options": {"socket_timeout": 1}}, ["socket_timeout"]),
         ({"broker_transport_options": {"queue_order_strategy": "random"}}, ["queue_order_strategy"]),
         ({"result_backend_transport_options": {"retry_policy": {}, "global_keyprefix": "a"}}, ["retry_policy"]),
-        ({"broker_use_ssl": True, "redis_backend_use_ssl": True}, ["broker_use_ssl", "redis_backend_use_ssl"]),
         ({"redis_socket_timeout": 1, "redis_db": 0}, ["redis_socket_timeout"]),
         ({"task_queue_max_priority": 10}, ["x-max-priority"]),
         ({"task_queues": [Queue("celery", expires=60, max_length=5)]}, ["x-expires", "x-max-length"]),
@@ -37,6 +37,23 @@ def test_an_ignored_setting_gives_one_warning(url, caplog, settings, names):
             app.send_task("total", connection=connection)
             app.control.ping(timeout=0.001, connection=connection)
     assert sorted(re.findall(r"replidict ignores .*? '(.+?)':", caplog.text)) == names
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "broker_use_ssl",
+        "broker_password",
+        "redis_backend_use_ssl",
+        "redis_password",
+        "redis_backend_credential_provider",
+    ],
+)
+def test_a_setting_that_would_protect_redis_is_refused(url, name):
+    """The program would otherwise believe that its connection is protected. The error hides the value."""
+    with pytest.raises(ImproperlyConfigured, match=f"not protected by {name}: .*secret_file=") as caught:
+        app_for(url, **{name: "hunter2"}).send_task("total")
+    assert "hunter2" not in str(caught.value)
 
 
 def test_every_option_of_redis_has_been_considered():
