@@ -6,6 +6,7 @@ import asyncio
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -78,6 +79,52 @@ def test_three_nodes_let_in_as_many_as_the_limit(replidict_cluster: Cluster, str
         let_in = [pool.submit(ask, d) for d in replidict_cluster]
         let_in += [pool.submit(lambda d: asyncio.run(ask_at_once(d)), d) for d in replidict_cluster]
         assert sum(each.result() for each in let_in) == 25
+
+
+def test_a_sliding_window_admits_once_across_its_boundary(replidict_dict: Dict, monkeypatch) -> None:
+    """A request is decided just before a window ends, and another is counted in the next window before the first is
+    written. Only one of them gets the last free hits."""
+    storage = ReplidictStorage(d=replidict_dict, timeout=LONG_TIMEOUT)
+    clock = SimpleNamespace(time=lambda: 5999.9)
+    monkeypatch.setattr("replidict.contrib.limits.time", clock)
+    acquire = partial(storage.acquire_sliding_window_entry, "alice", 10, 600, 10)
+    decide = storage._acquire_sliding
+
+    def decide_and_be_overtaken(*arguments):
+        is_allowed = decide(*arguments)
+        if clock.time() < 6000:
+            clock.time = lambda: 6000.0
+            storage._acquire_sliding = decide
+            with ThreadPoolExecutor() as pool:
+                assert pool.submit(acquire).result()
+        return is_allowed
+
+    storage._acquire_sliding = decide_and_be_overtaken
+    assert not acquire()
+
+    # For a machine whose clock is behind, the figures agree with that refusal, and clearing ends it.
+    clock.time = lambda: 5999.9
+    assert storage.get_sliding_window("alice", 600)[2] == 10
+    storage.clear_sliding_window("alice", 600)
+    assert acquire()
+
+
+@pytest.mark.parametrize(("own", "neighbour"), [("shop", "shop2"), ("limits/", "limits/shop/"), ("", "shop/")])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_reset_leaves_a_longer_prefix_alone(replidict_dict: Dict, own: str, neighbour: str, is_async: bool) -> None:
+    """`reset` removes the windows of every kind, but not those of a storage whose prefix begins with its own."""
+
+    def count_hits(prefix: str) -> ReplidictStorage:
+        storage = ReplidictStorage(d=replidict_dict, prefix=prefix, timeout=LONG_TIMEOUT)
+        assert storage.incr("a", 600) and storage.acquire_entry("a", 1, 600)
+        assert storage.acquire_sliding_window_entry("a", 1, 600)
+        return storage
+
+    count_hits(neighbour)
+    others = set(replidict_dict)
+    storage = count_hits(own)
+    removed = asyncio.run(AsyncReplidictStorage(d=replidict_dict, prefix=own).reset()) if is_async else storage.reset()
+    assert removed == 3 and set(replidict_dict) == others
 
 
 def test_a_refusal_writes_nothing(replidict_dict: Dict) -> None:
