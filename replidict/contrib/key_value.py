@@ -38,6 +38,7 @@ from replidict.contrib.keys import DIGEST_LENGTH, fitted
 from replidict.contrib.old_deadlines import DEADLINES
 from replidict.contrib.opened import opener
 from replidict.contrib.settings import dict_and_settings
+from replidict.prefixes import is_complete
 from replidict.runtime.error_reports import hiding_credentials
 
 if TYPE_CHECKING:
@@ -57,7 +58,8 @@ class ReplidictStore(
         d: An open `ReplicatedDict` or `AsyncDict`, which the store never closes. Or a `replidict:` URL.
         path: The directory or URL of the dict to open if `d` is None. The dict is opened immediately if `address` is
             given, otherwise on first use. It is closed at exit.
-        prefix: The prefix of this store's keys. Each store in the same dict needs a different one.
+        prefix: The prefix of this store's keys. Each store in the same dict needs a different one. If it ends in a
+            letter or digit, `destroy` raises `ValueError`, because it can't tell these keys from a longer prefix's.
         default_collection: The collection for calls that don't name one.
         linearizable: Whether a read sees every write that has returned in any process, as it does by default. With
             False, this process copies the entries: reads are faster and need no majority, but may return stale data.
@@ -209,6 +211,12 @@ class ReplidictStore(
 
     @override
     async def _delete_store(self) -> bool:
+        if not is_complete(self._prefix):
+            raise ValueError(
+                f"destroy() would also remove the entries of a store with the prefix {self._prefix + '2'!r}: call "
+                "destroy_collection() for each collection of this store, or use a prefix that ends with a separator, "
+                f"such as {self._prefix + '/'!r}, under which the store begins empty"
+            )
         await self._clear(self._prefix)
         return True
 
@@ -222,7 +230,7 @@ class ReplidictStore(
 
         async def clear(key_prefix: str) -> None:
             """If `clear` itself were the task, it would count as a call of the program, and not of an adapter."""
-            await (aio.sub(key_prefix, partial=True) if key_prefix else aio).clear()
+            await (aio.sub(key_prefix) if key_prefix else aio).clear()
 
         await asyncio.gather(*map(clear, prefixes))
 

@@ -192,6 +192,21 @@ def test_a_dict_that_was_given_stays_open(replidict_dict: Dict) -> None:
     assert list(replidict_dict) == ["mcp/state/a"]
 
 
+def test_destroy_refuses_a_prefix_that_covers_its_neighbours(replidict_dict: Dict) -> None:
+    """A store with the prefix "kv" can't tell its keys from those of "kv2", so it only destroys collections."""
+
+    async def main() -> None:
+        store, neighbour = (ReplidictStore(replidict_dict, prefix=each) for each in ("kv", "kv2"))
+        for each in (store, neighbour):
+            await each.put("ann", {}, collection="settings")
+        with pytest.raises(ValueError, match=r"'kv2': call destroy_collection.*'kv/'"):
+            await store.destroy()
+        assert await store.destroy_collection("settings")
+
+    asyncio.run(main())
+    assert list(replidict_dict) == ["kv2settings/ann"]
+
+
 def test_a_dict_may_be_all_the_stores(replidict_dict: Dict) -> None:
     """With an empty prefix, the store uses the whole dict."""
 
