@@ -406,7 +406,7 @@ def _setting_as_mapping(app: Celery) -> Mapping[str, Any]:
         return setting
     raise ImproperlyConfigured(
         'the setting beat_replidict must be a dict with "path" and the other arguments of ReplicatedDict, such as '
-        '{"path": "beat", "address": ..., "discover": [...], "voter_count": ..., "secret": ...}, or with "connect" '
+        '{"path": "beat", "address": ..., "peers": [...], "secret": ...}, or with "connect" '
         "and the addresses of a cluster, or a URL such as replidict://?connect=HOST:PORT,HOST:PORT"
     )
 
@@ -420,8 +420,7 @@ def _check_arguments(arguments: dict[str, Any], prefix: str) -> None:
     if arguments.get("address") and not finds_members:
         raise ImproperlyConfigured(
             'beat_replidict has an "address", but no "peers", "discover" or "join". Each beat would be a cluster of '
-            'its own, and would send every task. List all beats in "discover", and give their number as "voter_count". '
-            'For a single beat, give "peers": []'
+            'its own, and would send every task. List all beats in "peers". For a single beat, give "peers": []'
         )
 
 
