@@ -31,14 +31,13 @@ from key_value.aio.stores.base import (
 from typing_extensions import override
 
 from replidict import EncodingError, ReplicatedDict
-from replidict.api.for_adapters import Lookup, may_write
+from replidict.api.for_adapters import Lookup, check_complete, may_write
 from replidict.contrib.calls import ErrorsWithoutKeys, guarded
 from replidict.contrib.entries import EntriesRead, TimedEntries, ttl_of
 from replidict.contrib.keys import DIGEST_LENGTH, fitted
 from replidict.contrib.old_deadlines import DEADLINES
 from replidict.contrib.opened import opener
 from replidict.contrib.settings import dict_and_settings
-from replidict.prefixes import is_complete
 from replidict.runtime.error_reports import hiding_credentials
 
 if TYPE_CHECKING:
@@ -211,12 +210,14 @@ class ReplidictStore(
 
     @override
     async def _delete_store(self) -> bool:
-        if not is_complete(self._prefix):
+        try:
+            check_complete(self._prefix, partial=False)
+        except ValueError:
             raise ValueError(
                 f"destroy() would also remove the entries of a store with the prefix {self._prefix + '2'!r}: call "
                 "destroy_collection() for each collection of this store, or use a prefix that ends with a separator, "
                 f"such as {self._prefix + '/'!r}, under which the store begins empty"
-            )
+            ) from None
         await self._clear(self._prefix)
         return True
 
@@ -226,13 +227,8 @@ class ReplidictStore(
         aio = self._opener().aio
         # Only old entries have second keys, so a token usually needs no right to them.
         second_keys = await Lookup(aio.sync, linearizable=False, timeout=None).ato_clear(DEADLINES + prefix)
-        prefixes = [DEADLINES + prefix, prefix] if second_keys else [prefix]
-
-        async def clear(key_prefix: str) -> None:
-            """If `clear` itself were the task, it would count as a call of the program, and not of an adapter."""
-            await (aio.sub(key_prefix) if key_prefix else aio).clear()
-
-        await asyncio.gather(*map(clear, prefixes))
+        await (aio.sub(prefix) if prefix else aio).clear()
+        await aio.delete_many(second_keys)
 
 
 def _entry(seen: EntriesRead, key: str) -> ManagedEntry | None:
