@@ -77,11 +77,6 @@ class ReplidictBackend(KeyValueStoreBackend):
     def exception_safe_to_retry(self, exc: Exception) -> bool:
         return isinstance(exc, ClusterUnavailable)
 
-    def ensure_quota(self) -> None:
-        """Set the quota for `max_bytes`, or warn that it is missing. If this fails, the first result does it."""
-        with suppress(ReplidictError):
-            quota_of(self._cluster).ensure()
-
     # -- keys ---------------------------------------------------------------------------------------------------------
 
     @override
@@ -357,10 +352,12 @@ class ReplidictBackend(KeyValueStoreBackend):
 
 
 def _before_forking(**_: Any) -> None:
-    """Ensure the quota once for a worker, so that its child processes don't repeat the work or the warning."""
+    """Set the quota for `max_bytes` once for a worker, so that its child processes don't repeat the work or the warning
+    that it is missing."""
     signals.worker_before_create_process.disconnect(_before_forking)
     if isinstance(backend := current_app.backend, ReplidictBackend):
-        backend.ensure_quota()
+        with suppress(ReplidictError):  # the first result tries again
+            quota_of(backend._cluster).ensure()
 
 
 signals.worker_before_create_process.connect(_before_forking)

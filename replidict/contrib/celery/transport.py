@@ -59,7 +59,6 @@ class ReplidictTransport(virtual.Transport):
         self._pid = os.getpid()
         self._woken = threading.Event()
         self._is_interrupted = False
-        self._check_at = 0.0
         self._hub: Any = None
         self._timer: Any = None
         self._sockets: tuple[socket.socket, socket.socket] | None = None  # the event loop reads the first one
@@ -134,17 +133,11 @@ class ReplidictTransport(virtual.Transport):
         for channel in self.channels:
             if channel.step():
                 self.wake()
-        if (now := time.monotonic()) >= self._check_at:
-            self._check_at = now + CHECK_EVERY
-            self.wake()
 
     @override
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         deadline = time.monotonic() + (inf if timeout is None else timeout)
         awaiting_replies = [channel for channel in self.channels if channel.reply_queues]
-        if not awaiting_replies:
-            self._deliver_by(deadline, [])
-            return
         with ExitStack() as stack:
             for channel in awaiting_replies:
                 stack.enter_context(channel.taking_replies())
