@@ -39,8 +39,8 @@ def run_a_bit_of_everything(shop):
 @pytest.mark.parametrize("option", ["--pool=threads", "--pool=solo", "--pool=gevent", "--max-tasks-per-child=1"])
 def test_each_pool_works_with_a_token(node, token_url, tmp_path, option):
     """A worker with a token runs chords, groups and retries with each kind of pool. It warns once that it can't set the
-    quota, and leaves only results and bindings behind."""
-    with shop_at(tmp_path, token_url, task_acks_late=True) as shop:
+    quota for `max_bytes`, and leaves only results and bindings behind."""
+    with shop_at(tmp_path, f"{token_url}&max_bytes=8MiB", task_acks_late=True) as shop:
         worker = shop.worker("a", option, "--without-mingle")
         run_a_bit_of_everything(shop)
         wait_until(lambda: not len(node.queue("celery/queues/celery/")), "all tasks are acknowledged")
@@ -173,6 +173,20 @@ def test_flower_lists_tasks(node, token_url, tmp_path, monkeypatch):
             return task in curl(f"http://127.0.0.1:{port}/api/tasks?state=SUCCESS")
 
         wait_until(is_listed, "Flower lists the task")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("node", [MAX_DICT_BYTES], indirect=True)
+@pytest.mark.parametrize("acks_late", [False, True])
+def test_a_result_that_does_not_fit_fails_its_task(node, url, tmp_path, acks_late):
+    """No sender can foresee the size of the first results. If those of a backlog fill the dict, the other tasks fail
+    with an error that says what to set, and none stays pending."""
+    with shop_at(tmp_path, url, task_acks_late=acks_late) as shop:
+        results = [shop.app.tasks["text"].delay(50_000) for _ in range(60)]
+        shop.worker("a", "--without-mingle")
+        outcomes = [each.get(TIMEOUT, propagate=False) for each in results]
+    errors = [each for each in outcomes if each != "x" * 50_000]
+    assert 0 < len(errors) < 50 and all("task_ignore_result" in str(each) for each in errors)
 
 
 @pytest.mark.exhaustive
