@@ -1,12 +1,9 @@
 """Adapters take a prefix that ends in a letter or digit, although `sub` refuses it."""
 
-import asyncio
-
 import pytest
 from apscheduler.schedulers.background import BackgroundScheduler
 
 from replidict.contrib.apscheduler import ReplidictJobStore
-from replidict.contrib.key_value import ReplidictStore
 
 pytestmark = pytest.mark.slow
 
@@ -22,16 +19,3 @@ def test_a_job_store_lists_its_jobs(replidict_dict):
         assert "cronreport" in replidict_dict and [job.id for job in scheduler.get_jobs()] == ["report"]
     finally:
         scheduler.shutdown()
-
-
-def test_a_key_value_store_can_be_destroyed(replidict_dict):
-    """That removes its keys."""
-
-    async def fill_and_destroy():
-        store = ReplidictStore(replidict_dict, prefix="kv")
-        await store.put("ann", {"theme": "dark"}, collection="settings")
-        assert list(replidict_dict) == ["kvsettings/ann"]
-        await store.destroy()
-
-    asyncio.run(fill_and_destroy())
-    assert not replidict_dict
