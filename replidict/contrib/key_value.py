@@ -31,7 +31,7 @@ from key_value.aio.stores.base import (
 from typing_extensions import override
 
 from replidict import EncodingError, ReplicatedDict
-from replidict.api.for_adapters import Lookup, may_write
+from replidict.api.for_adapters import Lookup, check_complete, may_write
 from replidict.contrib.calls import ErrorsWithoutKeys, guarded
 from replidict.contrib.entries import EntriesRead, TimedEntries, ttl_of
 from replidict.contrib.keys import DIGEST_LENGTH, fitted
@@ -57,7 +57,8 @@ class ReplidictStore(
         d: An open `ReplicatedDict` or `AsyncDict`, which the store never closes. Or a `replidict:` URL.
         path: The directory or URL of the dict to open if `d` is None. The dict is opened immediately if `address` is
             given, otherwise on first use. It is closed at exit.
-        prefix: The prefix of this store's keys. Each store in the same dict needs a different one.
+        prefix: The prefix of this store's keys. Each store in the same dict needs a different one. If it ends in a
+            letter or digit, `destroy` raises `ValueError`, because it can't tell these keys from a longer prefix's.
         default_collection: The collection for calls that don't name one.
         linearizable: Whether a read sees every write that has returned in any process, as it does by default. With
             False, this process copies the entries: reads are faster and need no majority, but may return stale data.
@@ -209,6 +210,14 @@ class ReplidictStore(
 
     @override
     async def _delete_store(self) -> bool:
+        try:
+            check_complete(self._prefix, partial=False)
+        except ValueError:
+            raise ValueError(
+                f"destroy() would also remove the entries of a store with the prefix {self._prefix + '2'!r}: call "
+                "destroy_collection() for each collection of this store, or use a prefix that ends with a separator, "
+                f"such as {self._prefix + '/'!r}, under which the store begins empty"
+            ) from None
         await self._clear(self._prefix)
         return True
 
@@ -218,13 +227,8 @@ class ReplidictStore(
         aio = self._opener().aio
         # Only old entries have second keys, so a token usually needs no right to them.
         second_keys = await Lookup(aio.sync, linearizable=False, timeout=None).ato_clear(DEADLINES + prefix)
-        prefixes = [DEADLINES + prefix, prefix] if second_keys else [prefix]
-
-        async def clear(key_prefix: str) -> None:
-            """If `clear` itself were the task, it would count as a call of the program, and not of an adapter."""
-            await (aio.sub(key_prefix, partial=True) if key_prefix else aio).clear()
-
-        await asyncio.gather(*map(clear, prefixes))
+        await (aio.sub(prefix) if prefix else aio).clear()
+        await aio.delete_many(second_keys)
 
 
 def _entry(seen: EntriesRead, key: str) -> ManagedEntry | None:

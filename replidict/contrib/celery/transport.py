@@ -59,8 +59,8 @@ class ReplidictTransport(virtual.Transport):
         self._pid = os.getpid()
         self._woken = threading.Event()
         self._is_interrupted = False
-        self._check_at = 0.0
         self._hub: Any = None
+        self._timer: Any = None
         self._sockets: tuple[socket.socket, socket.socket] | None = None  # the event loop reads the first one
 
     @cached_property
@@ -133,17 +133,11 @@ class ReplidictTransport(virtual.Transport):
         for channel in self.channels:
             if channel.step():
                 self.wake()
-        if (now := time.monotonic()) >= self._check_at:
-            self._check_at = now + CHECK_EVERY
-            self.wake()
 
     @override
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         deadline = time.monotonic() + (inf if timeout is None else timeout)
         awaiting_replies = [channel for channel in self.channels if channel.reply_queues]
-        if not awaiting_replies:
-            self._deliver_by(deadline, [])
-            return
         with ExitStack() as stack:
             for channel in awaiting_replies:
                 stack.enter_context(channel.taking_replies())
@@ -178,6 +172,8 @@ class ReplidictTransport(virtual.Transport):
         self._sockets = sockets
         loop.add_reader(sockets[0].fileno(), self._on_wake, sockets[0])
         loop.on_tick.add(self._step)
+        # While a task waits for its ETA, the loop would sleep for ten seconds, and notice a shutdown only then.
+        self._timer = loop.call_repeatedly(CHECK_EVERY, self.wake)
         sockets[1].send(b"!")
 
     @override
@@ -187,6 +183,7 @@ class ReplidictTransport(virtual.Transport):
         self._hub = None
         if sockets is not None:
             loop.on_tick.discard(self._step)
+            self._timer.cancel()
             if sockets[0].fileno() in loop.readers:  # a closed loop would open a new poller
                 loop.remove(sockets[0].fileno())
             for each in reversed(sockets):  # the writing end first, or `wake` could cause SIGPIPE
