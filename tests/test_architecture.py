@@ -98,7 +98,7 @@ COMPUTES = {
 EXTRAS = {
     "django": {"django", "asgiref"}, "apscheduler": {"apscheduler"}, "cachelib": {"cachelib"}, "limits": {"limits"},
     "tooz": {"tooz", "oslo_utils"}, "key_value": {"key_value"}, "celery": {"celery", "kombu"},
-    "patroni": {"patroni"},
+    "patroni": {"patroni"}, "flask_caching": {"flask_caching"},
 }  # fmt: skip
 """The adapters, and the packages that are installed for each."""
 
@@ -242,7 +242,8 @@ def test_only_support_knows_how_a_dict_is_put_together():
 
 
 def test_contrib_uses_only_public_names() -> None:
-    """Adapters use public names, `errors` and `for_adapters`. They share helpers, but don't import each other."""
+    """Adapters use public names, `errors` and `for_adapters`. They share helpers, but don't import each other,
+    except that Flask-Caching's backend extends the cachelib cache."""
     shared = "caching", "calls", "entries", "keys", "old_deadlines", "opened", "quota", "settings"
     helpers = {f"contrib.{name}" for name in shared}
     allowed = {"aio", "api.for_adapters", "errors", "runtime.paths", "runtime.systemd", "token_keys", *helpers}
@@ -255,7 +256,7 @@ def test_contrib_uses_only_public_names() -> None:
         for other in inner_imports(module) - allowed
         if adapter_of(other) != adapter_of(module)
     ]
-    assert not wrong
+    assert wrong == ["contrib.flask_caching imports contrib.cachelib"]
 
 
 def test_each_extra_is_for_one_adapter() -> None:

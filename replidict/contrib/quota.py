@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import shlex
-import warnings
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -15,7 +14,6 @@ from replidict.errors import MissingRight, before_writing
 logger = logging.getLogger(__name__)
 
 _ensured: WeakValueDictionary[tuple[int, str, int], ReplicatedDict[str, Any]] = WeakValueDictionary()
-_warned: WeakValueDictionary[tuple[int, str], ReplicatedDict[str, Any]] = WeakValueDictionary()
 
 
 def ensure_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, *, replace: bool = True) -> None:
@@ -53,45 +51,24 @@ def _set_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, current
         raise NotCommitted("this write was not sent, because no majority confirmed its quota in time") from error
 
 
-def warn_of_sessions(d: ReplicatedDict[str, Any], prefix: str, quota_prefix: str) -> None:
-    """Warn that sessions are stored under an evicting quota. `quota_prefix` is the prefix of that quota."""
-    warnings.warn(
-        f"max_bytes also evicts the sessions under {prefix!r}, which logs their users out: leave the sessions in this "
-        f"cache, and move max_bytes to a cache with another prefix for the other entries. "
-        f"{_then_remove(d, quota_prefix)}",
-        stacklevel=1,
+def eviction_refusal(victims: str, quota_prefix: str) -> str:
+    """Return the message that refuses `max_bytes`, because its quota on `quota_prefix` would evict `victims`."""
+    return (
+        f"max_bytes would also evict {victims}: move it to a cache with a prefix of its own, such as 'pages/'. If the "
+        f"dict has this quota already, it keeps evicting until you run: {_command('remove', quota_prefix)}"
     )
-
-
-def warn_of_sharing(d: ReplicatedDict[str, Any], prefix: str, quota_prefix: str) -> None:
-    """Warn that other caches use, or may well use, the prefix of a cache with `max_bytes`."""
-    _warn_once(
-        d,
-        f"max_bytes also evicts the entries of every other cache with the prefix {prefix!r}, including sessions: give "
-        f"this cache a prefix of its own. {_then_remove(d, quota_prefix)}",
-    )
-
-
-def _then_remove(d: ReplicatedDict[str, Any], quota_prefix: str) -> str:
-    command = _command("remove", full_prefix(d, quota_prefix))
-    return f"The quota stays in the dict and keeps evicting, so once you have changed all processes, run: {command}"
 
 
 def _warn_of_no_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int) -> None:
     whole = full_prefix(d, prefix)
     command = _command("set", whole, str(max_bytes), "--evict")
-    _warn_once(
-        d,
-        f"the keys under {whole!r} have no evicting quota of their own, because a token can't set one. Let it write "
-        f"that prefix, and run this with the cluster's secret: {command}",
+    logger.warning(
+        "the keys under %r have no evicting quota of their own, because a token can't set one. Let it write that "
+        "prefix, and run this with the cluster's secret: %s",
+        whole,
+        command,
     )
 
 
 def _command(*words: str) -> str:
     return printable(shlex.join(["replidict", "quota", *words]))
-
-
-def _warn_once(d: ReplicatedDict[str, Any], text: str) -> None:
-    if (id(d), text) not in _warned:
-        _warned[id(d), text] = d
-        logger.warning("%s", text)

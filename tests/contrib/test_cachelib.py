@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,8 @@ from tests.support.adapters import close_dicts as close_dicts
 pytestmark = pytest.mark.slow
 
 Dict = ReplicatedDict[str, Any]
+
+BACKEND = "replidict.contrib.flask_caching.ReplidictCache"
 
 
 @pytest.mark.exhaustive
@@ -50,11 +53,110 @@ def test_any_machine_goes_on_with_a_session() -> None:
     assert answers == [str(number) for number in range(2, 61)]
 
 
+def app_with_sessions(cache: ReplidictCache, **config: Any) -> Flask:
+    app = Flask(__name__)
+    app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=cache, **config)
+    Session(app)
+    return app
+
+
+def elsewhere(call: Any, *arguments: Any) -> Any:
+    """Make a call in another thread, as another request would."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(call, *arguments).result()
+
+
+@pytest.mark.parametrize("key_prefix", ["session:", "shop-", ""])
+def test_a_slow_request_undoes_no_logout(replidict_dict: Dict, key_prefix: str) -> None:
+    """A request that has read the session before a logout doesn't store it again, with any `SESSION_KEY_PREFIX`."""
+    app = app_with_sessions(ReplidictCache(replidict_dict), SESSION_KEY_PREFIX=key_prefix)
+
+    @app.get("/<action>")
+    def view(action: str) -> str:
+        if action == "login":
+            session["user"] = "ann"
+        elif action == "logout":
+            session.clear()
+        elif action == "slow":
+            assert elsewhere(user_after, "logout") == "nobody"
+        return str(session.get("user", "nobody"))
+
+    def user_after(action: str) -> str:
+        return client.get(f"/{action}", headers={"Cookie": cookie}).text
+
+    client = app.test_client(use_cookies=False)
+    cookie = client.get("/login").headers["Set-Cookie"]
+    assert [*map(user_after, ["who", "slow", "who"])] == ["ann", "ann", "nobody"]
+
+
+def test_only_a_save_needs_the_session_to_exist(replidict_dict: Dict) -> None:
+    """A request may store what it has deleted itself, or what only an earlier request has read. So may a script."""
+    cache = ReplidictCache(replidict_dict)
+    app = app_with_sessions(cache)
+    key = "session:12345678"
+    cache.set(key, 1)
+    for delete in (lambda: cache.delete(key), lambda: cache.delete_many(key), cache.clear):
+        with app.test_request_context():
+            assert cache.get(key) and delete() and cache.set(key, 1)
+    with app.test_request_context():
+        assert cache.get(key) and elsewhere(cache.delete, key) and not cache.set(key, 1)
+    with app.test_request_context():
+        assert cache.set(key, 1)
+    assert cache.get(key) and elsewhere(cache.delete, key) and cache.set(key, 1)
+
+
+def flask_cache(d: Dict, **config: Any) -> Cache:
+    return Cache(Flask(__name__), config={"CACHE_TYPE": BACKEND, "CACHE_ARGS": [d], **config})
+
+
+@pytest.mark.parametrize("options", [{}, {"prefix": "views/"}], ids=["default", "prefix"])
+def test_each_key_prefix_has_its_own_entries(replidict_dict: Dict, options: dict[str, str]) -> None:
+    """No cache reads or clears those of another `CACHE_KEY_PREFIX`, even if one begins with the other, or the sessions
+    in a cache with the default prefix."""
+    key_prefixes = ["", "shop", "shop2", "shop/eu", "shop/plain"]
+    caches: list[Any] = [
+        flask_cache(replidict_dict, CACHE_KEY_PREFIX=each, CACHE_OPTIONS=options) for each in key_prefixes
+    ]
+    caches.append(ReplidictCache(replidict_dict))
+    for number, cache in enumerate(caches):
+        cache.set("key", number)
+    for number, cache in enumerate(caches):
+        assert cache.get("key") == number
+        assert cache.clear() and len(replidict_dict) == len(caches) - number - 1
+
+
+def test_flask_caching_takes_a_url_and_its_own_settings(tmp_path: Path) -> None:
+    """The URL may give the prefix and the quota. `CACHE_KEY_PREFIX` and `CACHE_DEFAULT_TIMEOUT` still apply."""
+    url = f"replidict://{tmp_path}?share=false&prefix=views/&max_bytes=1MB"
+    config = {"CACHE_TYPE": BACKEND, "CACHE_ARGS": [url], "CACHE_KEY_PREFIX": "shop:", "CACHE_DEFAULT_TIMEOUT": 50}
+    cache: Any = Cache(Flask(__name__), config=config)
+    cache.set("key", 1)
+    d = cache.cache._opener()
+    assert 0 < d.ttl("views/shop:/plain/key") <= 51 and d.quotas()[0].prefix == "views/shop:/plain/"
+
+
+@pytest.mark.parametrize("setting", [{"CACHE_REDIS_DB": 1}, {"CACHE_REDIS_PASSWORD": "x"}, {"CACHE_KEY_PREFIX": str}])
+def test_flask_caching_ignores_no_setting_that_separates_data(replidict_dict: Dict, setting: dict[str, Any]) -> None:
+    """The error names the setting."""
+    with pytest.raises((ValueError, TypeError), match=next(iter(setting))):
+        flask_cache(replidict_dict, **setting)
+
+
+def test_flask_caching_refuses_the_class_for_cachelib(replidict_dict: Dict) -> None:
+    """That class would ignore `CACHE_KEY_PREFIX`. The error names the right one, in both ways in which Flask-Caching
+    calls a class."""
+    with pytest.raises(ValueError, match=BACKEND):
+        flask_cache(replidict_dict, CACHE_TYPE="replidict.contrib.cachelib.ReplidictCache")
+    arguments: list[Any] = [Flask(__name__), {}, [replidict_dict], {}]
+    with pytest.raises(ValueError, match=BACKEND):
+        ReplidictCache(*arguments)
+
+
 def test_flask_caching_keeps_responses(tmp_path: Path) -> None:
     """Flask-Caching can create the cache from its settings, and can cache whole responses with pickle."""
     app = Flask(__name__)
     options = {"path": tmp_path, "pickle": True}
-    cache = Cache(app, config={"CACHE_TYPE": "replidict.contrib.cachelib.ReplidictCache", "CACHE_OPTIONS": options})
+    cache = Cache(app, config={"CACHE_TYPE": BACKEND, "CACHE_OPTIONS": options})
     view_calls = []
 
     @app.get("/")

@@ -61,6 +61,14 @@ def test_a_django_session_is_not_lost_silently(small):
     assert cache.get_many([cache_only, also_in_database]) == {cache_only: 1}
 
 
+def test_a_logout_needs_no_room_for_its_tombstone(small):
+    """A full dict still deletes the copy of a session that is in the database."""
+    cache = django_cache(small)
+    cache.set(CACHED_DB + "id", 1)
+    leave_room(small, 0)
+    assert cache.delete(CACHED_DB + "id") and list(small) == ["filler"]
+
+
 def test_cachelib_returns_its_results_for_errors(small):
     """If the dict is full, cachelib's methods return their usual results for a failure, and no key keeps an outdated
     value. Writing a session raises `DictFull` instead."""

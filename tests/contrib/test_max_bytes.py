@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from types import SimpleNamespace
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
+from flask import Flask
+from flask_session import Session
 
 from replidict import ReplicatedDict
 from replidict.contrib import cachelib, django
@@ -97,28 +98,71 @@ def test_with_a_token_one_warning_names_the_command(tmp_path, caplog, cache_in):
             stdout_of(node, *shlex.split(warning.partition(": replidict ")[2]), REPLIDICT_SECRET=SECRET)
 
 
-def test_sessions_under_the_quota_get_a_warning(d, monkeypatch, caplog):
-    """A cache warns if its quota covers sessions, because evicting one logs its user out. It also logs a warning if
-    other caches may share its prefix, and says how to remove the quota."""
-    with pytest.warns(UserWarning, match="logs their users out.*replidict quota remove cachelib/"):
-        cachelib.ReplidictCache(d, max_bytes=5000).set("session:id", 1)
+def test_cachelib_refuses_a_quota_on_the_default_prefix(d):
+    """Other caches may keep their sessions there. The error says how to remove a quota that is already set."""
+    with pytest.raises(ValueError, match=r"max_bytes.*sessions.*replidict quota remove cachelib/plain/"):
+        cachelib.ReplidictCache(d, max_bytes=5000)
 
-    # Fake Django's settings and caches, so that sessions are stored in a cache with the prefix "site/".
+
+@pytest.mark.parametrize(
+    ("cache_in", "key"), [(cachelib.ReplidictCache, "session:id"), (django_cache, "django.contrib.sessions.cacheid")]
+)
+def test_a_session_is_not_stored_under_a_quota(d, cache_in, key):
+    """Evicting it would log its user out. The write is refused before the quota is set."""
+    cache = cache_in(d, prefix="site/", max_bytes=5000)
+    for write in (cache.set, cache.add):
+        with pytest.raises((ValueError, ImproperlyConfigured), match="max_bytes would also evict sessions"):
+            write(key, {})
+    assert not d and not d.quotas()
+
+
+def test_flasks_pages_get_no_quota_that_covers_its_sessions(d):
+    """That holds for any `SESSION_KEY_PREFIX`, and for another cache object with the same prefix."""
+    app = Flask(__name__)
+    sessions = cachelib.ReplidictCache(d, prefix="site/")
+    app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=sessions, SESSION_KEY_PREFIX="login-")
+    Session(app)
+    with app.app_context():
+        with pytest.raises(ValueError, match="max_bytes would also evict sessions"):
+            cachelib.ReplidictCache(d, prefix="site/", max_bytes=5000).set("page", 1)
+        assert cachelib.ReplidictCache(d, prefix="pages/", max_bytes=5000).set("page", 1)
+    assert [quota.prefix for quota in d.quotas()] == ["pages/plain/"]
+
+
+@pytest.fixture
+def configure(monkeypatch):
+    """A function that fakes Django's settings, with a session engine and the alias "default"."""
+
     class Caches(dict):
         all = dict.values
 
-    settings = SimpleNamespace(configured=True, SESSION_ENGINE=django.__name__, SESSION_CACHE_ALIAS="default")
-    monkeypatch.setattr(django, "settings", settings)
-    monkeypatch.setattr(django, "caches", Caches(default=django_cache(d, prefix="site/")))
-    with pytest.warns(UserWarning, match="logs their users out"):
+    def configure(engine, default):
+        settings = SimpleNamespace(configured=True, SESSION_ENGINE=engine, SESSION_CACHE_ALIAS="default")
+        monkeypatch.setattr(django, "settings", settings)
+        monkeypatch.setattr(django, "caches", Caches(default=default))
+
+    return configure
+
+
+@pytest.mark.parametrize(
+    ("engine", "victims"),
+    [
+        (django.__name__, "sessions"),
+        ("django.contrib.sessions.backends.cache", "sessions"),
+        ("django.contrib.sessions.backends.db", "the entries of another alias"),
+    ],
+)
+def test_djangos_pages_get_no_quota_that_covers_another_alias(d, configure, engine, victims):
+    """The first page is refused, before the quota is set. The error says how to remove one that is already set."""
+    configure(engine, django_cache(d, prefix="site/"))
+    with pytest.raises(ImproperlyConfigured, match=f"evict {victims}: .*replidict quota remove site/plain/"):
         django_cache(d, prefix="site/", max_bytes=5000).set("page", 1)
+    assert not d and not d.quotas()
 
-    # With sessions in the database, there is no such warning.
-    settings.SESSION_ENGINE = "django.contrib.sessions.backends.db"
-    django_cache(d, prefix="site/", max_bytes=5000).set("page", 1)
 
-    # The log has the other warning for both prefixes, with the command that removes each quota.
-    for prefix in "cachelib/", "site/":
-        assert f"every other cache with the prefix {prefix!r}" in caplog.text
-    advised = re.findall(r"all processes, run: replidict quota remove (\S+)", caplog.text)
-    assert sorted(advised) == [quota.prefix for quota in d.quotas()]
+def test_copies_of_sessions_in_the_database_may_be_evicted(d, configure):
+    """With `cached_db`, an eviction logs nobody out."""
+    cache = django_cache(d, prefix="site/", max_bytes=5000, pickle=True)
+    configure("django.contrib.sessions.backends.cached_db", cache)
+    cache.set(django.CACHED_DB + "id", {"user": "ann"})
+    assert cache.get(django.CACHED_DB + "id") and d.quotas()[0].evict

@@ -22,7 +22,7 @@ from django.core.cache.backends.redis import RedisSerializer
 from replidict import DictFull, EncodingError, ReplicatedDict
 from replidict.api.for_adapters import fits
 from replidict.contrib.cachelib import ReplidictCache
-from replidict.contrib.django import PLAIN, SessionStore
+from replidict.contrib.django import CACHED_DB, PLAIN, TOMBSTONE_TTL, SessionStore
 from replidict.contrib.entries import EntryGone, TimedEntries
 from replidict.contrib.key_value import ReplidictStore
 from tests.support.adapters import django_cache, key_value_cache
@@ -109,9 +109,9 @@ each_save = pytest.mark.parametrize(
 )
 
 
-def check_that_a_logout_holds(d, save, after_reads):
+def check_that_a_logout_holds(d, save, after_reads, engine=SessionStore):
     """A save succeeds while its session exists. After a logout in the middle of it, it fails, and leaves no key."""
-    session = logged_in()
+    session = logged_in(engine)
     session["cart"] = 1
     save(session)
     assert stored(session)["cart"] == 1
@@ -124,9 +124,72 @@ def check_that_a_logout_holds(d, save, after_reads):
 
 
 @each_save
-def test_a_save_undoes_no_logout(d, caches, after_reads, save):
+@pytest.mark.parametrize("engine", [SessionStore, djangos.SessionStore], ids=["replidict", "cache"])
+def test_a_save_undoes_no_logout(d, caches, after_reads, save, engine):
     """A save fails if the session is deleted after it was read."""
-    check_that_a_logout_holds(d, save, after_reads)
+    check_that_a_logout_holds(d, save, after_reads, engine)
+
+
+def test_a_read_binds_only_its_own_request(caches):
+    """Once Django has closed the cache after a request, `set` creates a session that this request has read."""
+    cache = caches["default"]
+    session = logged_in(djangos.SessionStore)
+    assert cache.get(session.cache_key)
+    Context().run(cache.delete, session.cache_key)
+    cache.close()
+    cache.set(session.cache_key, {"user": "bob"})
+    assert stored(session) == {"user": "bob"}
+
+
+COPY = CACHED_DB + "0123456789abcdef"
+"""The key of a session that is also in the database."""
+
+
+@pytest.mark.parametrize("delete", [lambda cache: cache.delete(COPY), lambda cache: cache.delete_many([COPY])])
+@pytest.mark.parametrize("is_cached", [False, True], ids=["load", "save"])
+def test_cached_db_caches_no_session_after_its_logout(d, delete, is_cached):
+    """A request may have read or written the database just before. Other sessions are still cached, and the tombstone
+    expires."""
+    cache = django_cache(d)
+    if is_cached:
+        cache.set(COPY, {"user": "ann"})
+    delete(django_cache(d))
+    [tombstone] = d
+    cache.set(COPY, {"user": "ann"})
+    cache.set(CACHED_DB + "another", {"user": "bob"})
+    assert cache.get(COPY) is None and cache.get(CACHED_DB + "another") == {"user": "bob"}
+    assert 0 < d.ttl(tombstone) <= TOMBSTONE_TTL + 1
+
+
+def test_a_tombstone_keeps_no_outdated_copy(d):
+    """A worker of 1.3.3 ignores the tombstone, and may cache the session again. A refused save removes that copy."""
+    cache = django_cache(d)
+    cache.delete(COPY)
+    d[cache.make_and_validate_key(COPY)] = {"cart": 1}
+    cache.set(COPY, {"cart": 2})
+    assert cache.get(COPY) is None
+
+
+def test_max_entries_evicts_a_tombstone_last(d):
+    """It expires first, and the late save itself may have to make room."""
+    cache = django_cache(d, MAX_ENTRIES=3)
+    cache.set_many({CACHED_DB + name: {} for name in ("first", "second")}, 7200)
+    cache.delete(COPY)
+    cache.set(COPY, {"user": "ann"})
+    assert cache.get(COPY) is None
+
+
+def test_a_save_of_cached_db_is_one_write(d, monkeypatch, downtime):
+    """It needs no read, and the copy has a wall-clock deadline."""
+    cache = django_cache(d)
+    steps = []
+    with monkeypatch.context() as patch:
+        patch.setattr(TimedEntries, "read", lambda *_: steps.append("read"))
+        patch.setattr(copy_of(d).proposals, "intercept", lambda _: steps.append("write"))
+        cache.set(COPY, {"user": "ann"}, 600)
+    assert steps == ["write"] and cache.get(COPY)
+    downtime(3600)
+    assert cache.get(COPY) is None
 
 
 @each_save
