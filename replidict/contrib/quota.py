@@ -7,7 +7,7 @@ import shlex
 from typing import Any
 from weakref import WeakValueDictionary
 
-from replidict import NotCommitted, OutcomeUnknown, Quota, ReplicatedDict
+from replidict import NotCommitted, OutcomeUnknown, ReplicatedDict
 from replidict.api.for_adapters import full_prefix, printable, warn_of_quota_size
 from replidict.errors import MissingRight, before_writing
 
@@ -28,24 +28,27 @@ def ensure_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, *, re
         return
     with before_writing():
         current_quota = next((each for each in d.quotas() if each.prefix == prefix), None)
-    if current_quota is None or (replace and not _evicts_at(current_quota, max_bytes)):
-        _set_quota(d, prefix, max_bytes, current_quota)
+    evicts = current_quota is not None and current_quota.evict
+    if current_quota is None or (replace and not (evicts and current_quota.max_bytes == max_bytes)):
+        _set_quota(d, prefix, max_bytes, evicts)
     else:
         warn_of_quota_size(d, prefix)
     _ensured[id(d), prefix, max_bytes] = d
 
 
-def _evicts_at(quota: Quota, max_bytes: int) -> bool:
-    return quota.evict and quota.max_bytes == max_bytes
-
-
-def _set_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, current_quota: Quota | None) -> None:
+def _set_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, evicts_already: bool) -> None:
     """Set an evicting quota. A token can't, so it only warns if the prefix has none."""
     try:
         d.set_quota(prefix, max_bytes, evict=True)
     except MissingRight:
-        if current_quota is None or not current_quota.evict:
-            _warn_of_no_quota(d, prefix, max_bytes)
+        if not evicts_already:
+            whole = full_prefix(d, prefix)
+            logger.warning(
+                "the keys under %r have no evicting quota of their own, because a token can't set one. Let it write "
+                "that prefix, and run this with the cluster's secret: %s",
+                whole,
+                _command("set", whole, str(max_bytes), "--evict"),
+            )
         warn_of_quota_size(d, prefix)
     except OutcomeUnknown as error:
         raise NotCommitted("this write was not sent, because no majority confirmed its quota in time") from error
@@ -56,17 +59,6 @@ def eviction_refusal(victims: str, quota_prefix: str) -> str:
     return (
         f"max_bytes would also evict {victims}: move it to a cache with a prefix of its own, such as 'pages/'. If the "
         f"dict has this quota already, it keeps evicting until you run: {_command('remove', quota_prefix)}"
-    )
-
-
-def _warn_of_no_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int) -> None:
-    whole = full_prefix(d, prefix)
-    command = _command("set", whole, str(max_bytes), "--evict")
-    logger.warning(
-        "the keys under %r have no evicting quota of their own, because a token can't set one. Let it write that "
-        "prefix, and run this with the cluster's secret: %s",
-        whole,
-        command,
     )
 
 
