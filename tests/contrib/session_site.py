@@ -8,7 +8,8 @@ import flask
 from django.conf import settings
 from django.core.management import call_command
 from django.core.wsgi import get_wsgi_application
-from django.db import connections
+from django.db import connections, transaction
+from django.db.models.signals import post_save
 from django.http import HttpResponse
 from django.urls import path
 from flask_session import Session
@@ -32,6 +33,11 @@ def act(session, action, log_out):
 
 def django_view(request, action):
     return HttpResponse(act(request.session, action, request.session.flush))
+
+
+def pause_after_commit(**_):
+    """Delay `cached_db` between its writes to the database and to the cache, as a busy worker does."""
+    transaction.on_commit(lambda: time.sleep(0.2))
 
 
 def flask_view(action):
@@ -59,4 +65,5 @@ else:
     urlpatterns = [path("<action>", django_view)]
     application = get_wsgi_application()
     call_command("migrate", verbosity=0)
+    post_save.connect(pause_after_commit)
     connections.close_all()  # gunicorn forks next
