@@ -113,7 +113,7 @@ def test_the_import_of_the_other_interfaces():
     assert unlisted_changes("import replidict.aio, replidict.http, replidict.testing") == []
 
 
-FRAMEWORKS = "apscheduler|asgiref|cachelib|celery|django|key_value|kombu|limits|oslo_utils|patroni|tooz"
+FRAMEWORKS = "apscheduler|asgiref|cachelib|celery|django|flask_caching|key_value|kombu|limits|oslo_utils|patroni|tooz"
 
 
 def test_the_import_of_the_adapters():

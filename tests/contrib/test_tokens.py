@@ -18,7 +18,7 @@ from patroni.postgresql.mpp import get_mpp
 from tooz import coordination
 
 from replidict import AccessDenied
-from replidict.contrib import django
+from replidict.contrib import django, flask_caching
 from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.contrib.cachelib import ReplidictCache
 from replidict.contrib.celery import Scheduler
@@ -56,6 +56,11 @@ def use_django(url):
         for key in KEYS:
             assert cache.add(key, 1, 600) and cache.touch(key, 700) and cache.incr(key) == cache.get(key) == 2
         cache.clear()
+
+
+def use_flask_caching(url):
+    cache = flask_caching.ReplidictCache(url, key_prefix="shop")
+    assert all(cache.set(key, 1, 600) and cache.get(key) for key in KEYS) and cache.clear()
 
 
 def use_cachelib(url):
@@ -142,6 +147,7 @@ ADAPTERS = {
     "APScheduler": use_apscheduler,
     "Celery beat": use_celery,
     "cachelib": use_cachelib,
+    "Flask-Caching": use_flask_caching,
     "limits": use_limits,
     "py-key-value": use_key_value,
     "Patroni": use_patroni,
