@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import logging
 import shlex
-import warnings
 from typing import Any
 from weakref import WeakValueDictionary
 
-from replidict import NotCommitted, OutcomeUnknown, Quota, ReplicatedDict
+from replidict import NotCommitted, OutcomeUnknown, ReplicatedDict
 from replidict.api.for_adapters import full_prefix, printable, warn_of_quota_size
 from replidict.errors import MissingRight, before_writing
 
 logger = logging.getLogger(__name__)
 
 _ensured: WeakValueDictionary[tuple[int, str, int], ReplicatedDict[str, Any]] = WeakValueDictionary()
-_warned: WeakValueDictionary[tuple[int, str], ReplicatedDict[str, Any]] = WeakValueDictionary()
 
 
 def ensure_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, *, replace: bool = True) -> None:
@@ -30,68 +28,39 @@ def ensure_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, *, re
         return
     with before_writing():
         current_quota = next((each for each in d.quotas() if each.prefix == prefix), None)
-    if current_quota is None or (replace and not _evicts_at(current_quota, max_bytes)):
-        _set_quota(d, prefix, max_bytes, current_quota)
+    evicts = current_quota is not None and current_quota.evict
+    if current_quota is None or (replace and not (evicts and current_quota.max_bytes == max_bytes)):
+        _set_quota(d, prefix, max_bytes, evicts)
     else:
         warn_of_quota_size(d, prefix)
     _ensured[id(d), prefix, max_bytes] = d
 
 
-def _evicts_at(quota: Quota, max_bytes: int) -> bool:
-    return quota.evict and quota.max_bytes == max_bytes
-
-
-def _set_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, current_quota: Quota | None) -> None:
+def _set_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, evicts_already: bool) -> None:
     """Set an evicting quota. A token can't, so it only warns if the prefix has none."""
     try:
         d.set_quota(prefix, max_bytes, evict=True)
     except MissingRight:
-        if current_quota is None or not current_quota.evict:
-            _warn_of_no_quota(d, prefix, max_bytes)
+        if not evicts_already:
+            whole = full_prefix(d, prefix)
+            logger.warning(
+                "the keys under %r have no evicting quota of their own, because a token can't set one. Let it write "
+                "that prefix, and run this with the cluster's secret: %s",
+                whole,
+                _command("set", whole, str(max_bytes), "--evict"),
+            )
         warn_of_quota_size(d, prefix)
     except OutcomeUnknown as error:
         raise NotCommitted("this write was not sent, because no majority confirmed its quota in time") from error
 
 
-def warn_of_sessions(d: ReplicatedDict[str, Any], prefix: str, quota_prefix: str) -> None:
-    """Warn that sessions are stored under an evicting quota. `quota_prefix` is the prefix of that quota."""
-    warnings.warn(
-        f"max_bytes also evicts the sessions under {prefix!r}, which logs their users out: leave the sessions in this "
-        f"cache, and move max_bytes to a cache with another prefix for the other entries. "
-        f"{_then_remove(d, quota_prefix)}",
-        stacklevel=1,
-    )
-
-
-def warn_of_sharing(d: ReplicatedDict[str, Any], prefix: str, quota_prefix: str) -> None:
-    """Warn that other caches use, or may well use, the prefix of a cache with `max_bytes`."""
-    _warn_once(
-        d,
-        f"max_bytes also evicts the entries of every other cache with the prefix {prefix!r}, including sessions: give "
-        f"this cache a prefix of its own. {_then_remove(d, quota_prefix)}",
-    )
-
-
-def _then_remove(d: ReplicatedDict[str, Any], quota_prefix: str) -> str:
-    command = _command("remove", full_prefix(d, quota_prefix))
-    return f"The quota stays in the dict and keeps evicting, so once you have changed all processes, run: {command}"
-
-
-def _warn_of_no_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int) -> None:
-    whole = full_prefix(d, prefix)
-    command = _command("set", whole, str(max_bytes), "--evict")
-    _warn_once(
-        d,
-        f"the keys under {whole!r} have no evicting quota of their own, because a token can't set one. Let it write "
-        f"that prefix, and run this with the cluster's secret: {command}",
+def eviction_refusal(victims: str, quota_prefix: str) -> str:
+    """Return the message that refuses `max_bytes`, because its quota on `quota_prefix` would evict `victims`."""
+    return (
+        f"max_bytes would also evict {victims}: move it to a cache with a prefix of its own, such as 'pages/'. If the "
+        f"dict has this quota already, it keeps evicting until you run: {_command('remove', quota_prefix)}"
     )
 
 
 def _command(*words: str) -> str:
     return printable(shlex.join(["replidict", "quota", *words]))
-
-
-def _warn_once(d: ReplicatedDict[str, Any], text: str) -> None:
-    if (id(d), text) not in _warned:
-        _warned[id(d), text] = d
-        logger.warning("%s", text)
