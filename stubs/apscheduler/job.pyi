@@ -10,6 +10,7 @@ class Job:
     kwargs: Any
     func: Any
     max_instances: int
+    misfire_grace_time: int | None
     trigger: BaseTrigger
     next_run_time: datetime | None
     _scheduler: Any

@@ -6,6 +6,7 @@ import datetime as dt
 import logging
 import queue
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,7 +15,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
-from apscheduler.events import EVENT_JOB_EXECUTED
+from apscheduler.events import EVENT_JOB_EXECUTED, EVENT_JOB_MISSED
 from apscheduler.job import Job
 from apscheduler.jobstores.base import JobLookupError
 from apscheduler.schedulers.background import BackgroundScheduler
@@ -400,9 +401,12 @@ def test_nothing_is_due_without_a_majority() -> None:
 
 
 def test_a_shutdown_does_not_wait_for_a_majority(tmp_path):
-    """The scheduler's thread is waiting for one, to find the due jobs. The test hangs if `shutdown` waits for that."""
+    """The scheduler's thread is waiting for one, to find the due jobs. The test hangs if `shutdown` waits for that, or
+    for the election."""
     with in_an_outage(tmp_path, "own", timeout=36_000) as d:
-        scheduler = BackgroundScheduler(jobstores={"default": ReplidictJobStore(d, leader=None)}, timezone="UTC")
+        store = ReplidictJobStore(d)
+        store._leads = lambda: True
+        scheduler = BackgroundScheduler(jobstores={"default": store}, timezone="UTC")
         scheduler.start()
         wait_until(lambda: copy_of(d).reads.new, "the scheduler waits")
         scheduler.shutdown()
@@ -467,7 +471,7 @@ def test_no_batch_begins_after_the_leadership(leading, monkeypatch):
 
 def test_only_the_leader_runs_jobs(replidict_cluster: Cluster) -> None:
     """Jobs run only in the leader's scheduler, wherever they were added. When it shuts down, another one takes over."""
-    a, b = (ReplidictJobStore(replidict_cluster[i], leader="jobs") for i in (0, 1))
+    a, b = (ReplidictJobStore(replidict_cluster[i]) for i in (0, 1))
 
     # Each `ran_...` queue receives the ids of the jobs that this scheduler has run.
     with scheduler_with(a) as (first, ran_first):
@@ -484,15 +488,102 @@ def test_only_the_leader_runs_jobs(replidict_cluster: Cluster) -> None:
             assert ran_second.get(timeout=WITHIN) == "four"
             assert ran_first.empty() and ran_second.empty()
             assert second.get_job("three") is not None
-            holder = replidict_cluster[2].leader("jobs")
+            holder = replidict_cluster[2].leader("apscheduler/leader")
             assert holder is None or holder.info == "default"
 
 
-def test_the_leader_keeps_its_name_in_a_sub_dict(replidict_dict) -> None:
-    """A store on a sub-dict takes the lock of the whole dict, as in 1.3.3, so that both releases exclude each other."""
-    with scheduler_with(ReplidictJobStore(replidict_dict.sub("app/"), leader="jobs")):
+@pytest.mark.parametrize(("leader", "lock"), [(None, "app/apscheduler/leader"), ("jobs", "jobs")])
+def test_the_name_of_the_leaders_lock(replidict_dict, leader, lock) -> None:
+    """By default, the lock is under the store's full prefix. A given name gets no prefix, as in 1.3.3, so that both
+    releases exclude each other."""
+    with scheduler_with(ReplidictJobStore(replidict_dict.sub("app/"), leader=leader)):
         wait_until(replidict_dict.locks, "it leads")
-        assert [each.name for each in replidict_dict.locks()] == ["jobs"]
+        assert [each.name for each in replidict_dict.locks()] == [lock]
+
+
+def test_the_wait_for_the_leadership_does_not_count_against_the_default_grace_time(replidict_dict):
+    """Runs that fall due during the wait happen afterwards, even if they must then wait for a thread. A run is still
+    missed if its grace time was chosen, or had ended before the scheduler started. No stored grace time changes."""
+    scheduler = BackgroundScheduler(timezone="UTC", jobstores={"default": ReplidictJobStore(replidict_dict)})
+    scheduler.add_executor("threadpool", max_workers=1)
+    has_run = {}
+
+    def note(event):
+        has_run[event.job_id] = event.code == EVENT_JOB_EXECUTED
+
+    scheduler.add_listener(note, EVENT_JOB_EXECUTED | EVENT_JOB_MISSED)
+    try:
+        with replidict_dict.lock("apscheduler/leader"):
+            scheduler.start()
+            now = dt.datetime.now(dt.UTC)
+            scheduler.add_job(nothing, id="before", next_run_time=now - HOUR)
+            scheduler.add_job(nothing, "interval", hours=1, id="goes on", start_date=now + SECOND / 2 - 3 * HOUR)
+            scheduler.modify_job("goes on", next_run_time=now + SECOND / 2 - 3 * HOUR)
+            scheduler.add_job(nothing, id="chosen", next_run_time=now, misfire_grace_time=2)
+            scheduler.add_job("time:sleep", args=[2], id="slow", next_run_time=now + SECOND)
+            scheduler.add_job(nothing, id="queued", next_run_time=now + 2 * SECOND)
+            time.sleep(3)  # so that all are too late
+        wait_until(lambda: len(has_run) == 5, "all jobs are handled")
+        assert has_run == {"before": False, "goes on": True, "chosen": False, "slow": True, "queued": True}
+        assert scheduler.get_job("goes on").misfire_grace_time == 1
+    finally:
+        shut_down(scheduler)
+
+
+FIRST_HALF_PAST_TWO = dt.datetime(2099, 10, 25, 2, 30, tzinfo=BERLIN)
+SECOND_HALF_PAST_TWO = FIRST_HALF_PAST_TWO.replace(fold=1)
+
+
+def test_jobs_are_in_order_when_daylight_saving_ends(replidict_dict):
+    """In the hour that repeats, the first 02:30 comes before the second 02:10."""
+    store = ReplidictJobStore(replidict_dict)
+    later = SECOND_HALF_PAST_TWO.replace(minute=10)
+    store.add_job(job("later", next_run_time=later))
+    store.add_job(job("sooner", next_run_time=FIRST_HALF_PAST_TWO))
+    assert store.get_next_run_time().timestamp() == FIRST_HALF_PAST_TWO.timestamp()
+    assert [each.id for each in store.get_due_jobs(FIRST_HALF_PAST_TWO)] == ["sooner"]
+    assert [each.id for each in store.get_due_jobs(later)] == ["sooner", "later"]
+
+
+def test_a_job_can_be_moved_within_the_hour_that_repeats(replidict_dict):
+    """A move to the same local time counts as a change, so neither that process nor the leader undoes it."""
+    leader = ReplidictJobStore(replidict_dict)
+    other = ReplidictJobStore(replidict_dict)
+    leader.add_job(job("it", next_run_time=FIRST_HALF_PAST_TWO))
+    leader.get_due_jobs(FIRST_HALF_PAST_TWO)
+    moved = other.lookup_job("it")
+    moved.next_run_time = SECOND_HALF_PAST_TWO
+    other.update_job(moved)
+    leader.remove_job("it")  # after its last run
+    assert other.lookup_job("it").next_run_time.timestamp() == SECOND_HALF_PAST_TWO.timestamp()
+
+
+@pytest.mark.parametrize("pickle", [False, True])
+@pytest.mark.parametrize(("prefix", "rest"), [("apscheduler/", "reports/"), ("cron", "2")])
+def test_a_store_leaves_other_keys_under_its_prefix_alone(replidict_dict, caplog, prefix, rest, pickle):
+    """It neither lists, runs, changes nor removes the jobs of a store with a longer prefix, or any other value. Its own
+    jobs may have any id."""
+    neighbour = ReplidictJobStore(replidict_dict, prefix=prefix + rest, pickle=pickle)
+    neighbour.add_job(job("theirs"))
+    replidict_dict[f"{prefix}{rest}setting"] = {"job": "none"}
+    before = dict(replidict_dict)
+
+    store = ReplidictJobStore(replidict_dict, prefix=prefix, pickle=pickle)
+    own_ids = sorted(["id", "version", f"{rest}mine"])
+    for name in own_ids:
+        store.add_job(job(name))
+    assert [each.id for each in store.get_all_jobs()] == own_ids
+    assert store.lookup_job(f"{rest}theirs") is None
+    with pytest.raises(JobLookupError):
+        store.update_job(job(f"{rest}theirs"))
+    with pytest.raises(JobLookupError):
+        store.remove_job(f"{rest}theirs")
+    store.remove_all_jobs()
+
+    without_pickle = ReplidictJobStore(replidict_dict, prefix=prefix)
+    assert without_pickle.get_due_jobs(NOW) == []
+    without_pickle.remove_all_jobs()
+    assert dict(replidict_dict) == before and not caplog.records
 
 
 def test_only_a_running_scheduler_leads(replidict_dict):

@@ -176,7 +176,7 @@ def test_clear_removes_what_others_have_just_stored(replidict_cluster: Cluster, 
     assert leader is not None
     behind = (leader + 1) % 3
     replidict_cluster.pause(behind)
-    replidict_cluster[leader][f"{prefix}new"] = 1
+    replidict_cluster[leader][f"{prefix}new"] = {"next_run_time": None, "job": {"id": "new"}}  # also valid as a job
     clearing = threading.Thread(target=clear, args=(replidict_cluster[behind],))
     clearing.start()
     time.sleep(0.2)  # if it didn't wait, it would read the outdated copy now
