@@ -21,6 +21,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from typing import Any, ParamSpec, TypeVar
 from urllib.parse import parse_qs, quote, unquote_to_bytes
 
@@ -49,17 +50,8 @@ from replidict.contrib.settings import settings_of
 from replidict.runtime.error_reports import HiddenArguments, hiding_credentials
 from replidict.signals import reraise_signal
 
-GROUPS = "tooz/groups/"
-"""The prefix of the keys of groups."""
-
-MEMBERS = "tooz/members/"
-"""The prefix of the keys of members."""
-
-LOCKS = "tooz/locks/"
-"""The prefix of the names of locks."""
-
-LEADERS = "tooz/leaders/"
-"""The prefix of the names of the locks that leaders hold."""
+PREFIX = "tooz/"
+"""The default prefix of the keys, and of the names of locks."""
 
 TTL = 10.0
 """The default ttl of leases and locks, in seconds. The `timeout` option in the URL overrides it."""
@@ -100,8 +92,8 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     For example: `replidict:///var/lib/service/coordination?address=a:9001&discover=a:9001,b:9001,c:9001&voter_count=3`.
     To connect without being a member, leave out the path: `replidict://?connect=10.0.0.1:9001,10.0.0.2:9001`.
     Pass arguments that are not strings, such as `tls`, to `get_coordinator`. As in other drivers, `timeout` is the
-    number of seconds after which the memberships and locks of a dead process expire. By default, the process copies
-    only the groups and their members.
+    number of seconds after which the memberships and locks of a dead process expire. Applications that share a cluster
+    each need their own `prefix`, which is "tooz/" by default. By default, the process copies only that prefix.
 
     Reads see every completed write, and asynchronous results are already complete when the call returns. Capabilities
     can be any value that the dict can store. Locks are exclusive or shared, are granted in order, and can have names of
@@ -129,8 +121,6 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
             if isinstance(items := options.get(name), list | tuple) and len(items) != 1:
                 arguments[name] = items
         self._call_arguments = arguments
-        self._arguments = HiddenArguments()
-        self._ttl = TTL
         self._url = parsed_url
         self._leading: dict[bytes, Lock] = {}
         self._acquired: set[Lock] = set()
@@ -149,13 +139,14 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     @hiding_credentials
     def _start(self) -> None:
         try:
-            self._arguments = HiddenArguments(settings_of(self._url.geturl(), self._call_arguments))
+            self._arguments = HiddenArguments(settings_of(self._url.geturl(), self._call_arguments, own=["prefix"]))
         except (TypeError, ValueError) as error:
             raise coordination.ToozConnectionError(str(error)) from None
         path = self._arguments.pop("path") or ""
         if self._arguments.get("connect") is None:
             self._arguments.setdefault("share", True)
-        self._arguments.setdefault("copy", ["tooz/"])  # not narrower, because a token may allow only the locks
+        self._names = _Names(self._arguments.pop("prefix", PREFIX))
+        self._arguments.setdefault("copy", [self._names.prefix])  # not narrower: a token may allow only the locks
         self._ttl = float(self._arguments.pop("timeout", TTL))
         # Releases up to 0.5.0 did not decode a percent sign in this path.
         self._path = self._url.path if os.path.isdir(self._url.path) else path
@@ -221,7 +212,8 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
                 self._rejoined = False
             if not self._rejoined:
                 members = {
-                    _members(group_id, self._member_id): capabilities for group_id, capabilities in self._joined.items()
+                    self._names.member(group_id, self._member_id): capabilities
+                    for group_id, capabilities in self._joined.items()
                 }
                 d.set_many(members, lease=self._lease)
                 self._rejoined = True
@@ -232,34 +224,34 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     @override
     @_as_async_result
     def create_group(self, group_id: bytes) -> None:
-        if not self._d.add(_group(group_id), None):
+        if not self._d.add(self._names.group(group_id), None):
             raise coordination.GroupAlreadyExist(group_id)
 
     @override
     @_as_async_result
     def get_groups(self) -> list[bytes]:
         self._d.barrier()
-        return [unquote_to_bytes(key) for key in self._d.sub(GROUPS)]
+        return [unquote_to_bytes(key) for key in self._d.sub(self._names.group()) if "/" not in key]
 
     @override
     @_as_async_result
     def delete_group(self, group_id: bytes) -> None:
         def delete(t: Transaction[str, Any]) -> None:
-            if _group(group_id) not in t:
+            if self._names.group(group_id) not in t:
                 raise coordination.GroupNotCreated(group_id)
-            if t.scan(_members(group_id), limit=1):
+            if t.scan(self._names.member(group_id), limit=1):
                 raise coordination.GroupNotEmpty(group_id)
-            del t[_group(group_id)]
+            del t[self._names.group(group_id)]
 
         self._transact_after_barrier(delete)
 
     @override
     @_as_async_result
     def join_group(self, group_id: bytes, capabilities: Capabilities | None = None) -> None:
-        key = _members(group_id, self._member_id)
+        key = self._names.member(group_id, self._member_id)
 
         def join(t: Transaction[str, Any]) -> None:
-            if _group(group_id) not in t:
+            if self._names.group(group_id) not in t:
                 raise coordination.GroupNotCreated(group_id)
             if key in t:
                 raise coordination.MemberAlreadyExist(group_id, self._member_id)
@@ -271,7 +263,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     @_as_async_result
     def leave_group(self, group_id: bytes) -> None:
         with self._joining:
-            was_member = self._d.delete(_members(group_id, self._member_id))
+            was_member = self._d.delete(self._names.member(group_id, self._member_id))
             self._joined.pop(_bytes(group_id), None)
         if not was_member:
             raise coordination.MemberNotJoined(group_id, self._member_id)
@@ -280,7 +272,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     @override
     @_as_async_result
     def update_capabilities(self, group_id: bytes, capabilities: Capabilities) -> None:
-        key = _members(group_id, self._member_id)
+        key = self._names.member(group_id, self._member_id)
 
         def write(t: Transaction[str, Any]) -> None:
             if key not in t:
@@ -298,16 +290,17 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     @_as_async_result
     def get_members_with_capabilities(self, group_id: bytes) -> dict[bytes, Capabilities | None]:
         self._d.barrier()
-        if _group(group_id) not in self._d:
+        if self._names.group(group_id) not in self._d:
             raise coordination.GroupNotCreated(group_id)
-        return {unquote_to_bytes(key): capabilities for key, capabilities in self._d.sub(_members(group_id)).items()}
+        members = self._d.sub(self._names.member(group_id))
+        return {unquote_to_bytes(key): capabilities for key, capabilities in members.items()}
 
     @override
     @_as_async_result
     def get_member_capabilities(self, group_id: bytes, member_id: bytes) -> Capabilities | None:
         self._d.barrier()
         try:
-            capabilities: Capabilities | None = self._d[_members(group_id, member_id)]
+            capabilities: Capabilities | None = self._d[self._names.member(group_id, member_id)]
         except KeyError:
             raise coordination.MemberNotJoined(group_id, member_id) from None
         return capabilities
@@ -352,7 +345,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
             if _is_held(self._leading.get(group_id)):
                 continue  # this coordinator is the leader already
             with _translated():
-                lock = self._d.lock(_leader(group_id), ttl=self._ttl, info=_text(self._member_id))
+                lock = self._d.lock(self._names.leader(group_id), ttl=self._ttl, info=_text(self._member_id))
                 is_elected = lock.acquire(blocking=False)
             if is_elected:
                 self._leading[group_id] = lock
@@ -368,23 +361,20 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     @_as_async_result
     def get_leader(self, group_id: bytes) -> Any:  # None if there is no leader, as in tooz's own drivers
         self._d.barrier()
-        leader = self._d.leader(_leader(group_id))
+        leader = self._d.leader(self._names.leader(group_id))
         return None if leader is None else unquote_to_bytes(leader.info)
 
     @override
     def get_lock(self, name: bytes) -> ReplidictLock:
-        return ReplidictLock(lambda: self._d, name, self._ttl, self._acquired)
+        return ReplidictLock(self, name)
 
 
 class ReplidictLock(locking.Lock):
     """A tooz lock. It can be exclusive or shared. Requests are granted in the order in which they were made."""
 
-    def __init__(self, d: Callable[[], ReplicatedDict[str, Any]], name: bytes, ttl: float, acquired: set[Lock]) -> None:
+    def __init__(self, driver: ReplidictDriver, name: bytes) -> None:
         super().__init__(name)
-        self._dict = d
-        self._ttl = ttl
-        self._acquired = acquired
-        self._lock_name_in_cluster = _lock_name(LOCKS, name)
+        self._driver = driver
         self._held: deque[Lock] = deque()  # one per call to `acquire`; the thread that pops a lock releases it
 
     @override
@@ -392,12 +382,13 @@ class ReplidictLock(locking.Lock):
         if timeout is None and not isinstance(blocking, bool):
             timeout = blocking
         seconds = _lock_timeout(timeout)
+        driver = self._driver
         with _translated():
-            lock = self._dict().lock(self._lock_name_in_cluster, ttl=self._ttl, shared=shared)
+            lock = driver._d.lock(driver._names.lock(self.name), ttl=driver._ttl, shared=shared)
             is_acquired = lock.acquire(timeout=seconds) if blocking else lock.acquire(blocking=False)
         if not is_acquired:
             return False
-        self._acquired.add(lock)
+        driver._acquired.add(lock)
         self._held.append(lock)
         return True
 
@@ -407,7 +398,7 @@ class ReplidictLock(locking.Lock):
             lock = self._held.pop()
         except IndexError:
             return False
-        self._acquired.discard(lock)
+        self._driver._acquired.discard(lock)
         return _released(lock)
 
     @override
@@ -419,15 +410,16 @@ class ReplidictLock(locking.Lock):
         if _is_held(lock):
             # Another process may just have broken the lock, so catch up. Without a majority, the lock's ttl decides.
             with suppress(ReplidictError):
-                self._dict().barrier(timeout=CONFIRM_TIMEOUT)
+                self._driver._d.barrier(timeout=CONFIRM_TIMEOUT)
         return _is_held(lock)
 
     @override
     def break_(self) -> bool:
         with _translated():
-            self._dict().barrier()
-            tokens = [each.token for each in self._dict().locks() if each.name == self._lock_name_in_cluster]
-            broken = [self._dict().break_lock(self._lock_name_in_cluster, token=token) for token in tokens]
+            d = self._driver._d
+            name = self._driver._names.lock(self.name)
+            d.barrier()
+            broken = [d.break_lock(name, token=each.token) for each in d.locks() if each.name == name]
         return any(broken)
 
 
@@ -469,21 +461,25 @@ def _text(name: bytes | str) -> str:
     return quote(_bytes(name), safe="")
 
 
-def _group(group_id: bytes | str) -> str:
-    return GROUPS + _text(group_id)
+@dataclass(frozen=True)
+class _Names:
+    """The keys, and the names of the locks, of the coordinators with one prefix."""
 
+    prefix: str
 
-def _members(group_id: bytes | str, member_id: bytes | str = b"") -> str:
-    return f"{MEMBERS}{_text(group_id)}/{_text(member_id)}"
+    def group(self, group_id: bytes | str = b"") -> str:
+        return f"{self.prefix}groups/{_text(group_id)}"
 
+    def member(self, group_id: bytes | str, member_id: bytes | str = b"") -> str:
+        return f"{self.prefix}members/{_text(group_id)}/{_text(member_id)}"
 
-def _leader(group_id: bytes | str) -> str:
-    return _lock_name(LEADERS, group_id)
+    def leader(self, group_id: bytes | str) -> str:
+        return self.lock(group_id, "leaders")
 
-
-def _lock_name(prefix: str, name: bytes | str) -> str:
-    text = _text(name)
-    return prefix + (text if len(prefix + text) <= NAME_MAX else digest(text))
+    def lock(self, name: bytes | str, folder: str = "locks") -> str:
+        prefix = f"{self.prefix}{folder}/"
+        text = _text(name)
+        return prefix + (text if len(prefix + text) <= NAME_MAX else digest(text))
 
 
 @contextmanager

@@ -275,3 +275,10 @@ def test_errors_are_those_of_tooz(start: Start, tmp_path: Path) -> None:
     here.create_group(b"group").get()
     with pytest.raises(coordination.SerializationError, match="can't store"):
         here.join_group(b"group", {"object": object()}).get()
+
+
+@pytest.mark.parametrize("setting", ["namespace=shop", "db=1", "ssl=true", "lock_timeout=5", "membership_timeout=5"])
+def test_the_settings_of_the_redis_driver_are_refused(start: Start, tmp_path: Path, setting: str) -> None:
+    """None is ignored, and the error names `prefix`, which separates applications here."""
+    with pytest.raises(coordination.ToozConnectionError, match="is unknown here: give only prefix, and"):
+        start(b"here", f"replidict://{tmp_path}/shared?{setting}")
