@@ -17,7 +17,7 @@ from limits.strategies import STRATEGIES
 from patroni.postgresql.mpp import get_mpp
 from tooz import coordination
 
-from replidict import AccessDenied
+from replidict import AccessDenied, ReplicatedDict, ReplidictError
 from replidict.contrib import django
 from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.contrib.cachelib import ReplidictCache
@@ -27,7 +27,9 @@ from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 from replidict.contrib.opened import close_all
 from replidict.contrib.patroni import ReplidictDCS
 from replidict.contrib.patroni_config import Section
+from replidict.testing.cluster import free_addresses
 from tests.support.clusters import QUICK, cluster, wait_until
+from tests.support.internals import copy_of
 from tests.support.wire import SECRET
 
 PAGE = Path(__file__).parents[2] / "docs/guides/integrations.md"
@@ -88,7 +90,7 @@ def use_key_value(url):
 
 def use_apscheduler(url):
     scheduler = BackgroundScheduler(timezone="UTC")
-    scheduler.add_jobstore(ReplidictJobStore(url, leader="apscheduler/leader"))
+    scheduler.add_jobstore(ReplidictJobStore(url))
     scheduler.start()
     try:
         scheduler.add_job("os:getpid", misfire_grace_time=None)
@@ -309,6 +311,46 @@ def test_adapters_with_a_dict_of_their_own_read_their_token_again(node, tmp_path
         url_with(node, tmp_path, node.create_token("new", write=""))
         node.revoke_token("old")
         wait_until(all_work, "all adapters work again")
+
+
+@pytest.mark.slow
+def test_adapters_read_their_token_again_for_a_new_cluster(tmp_path):
+    """If the cluster is created anew, the adapters connect to it once their file has one of its tokens. Until then,
+    they keep their dicts, because the refusal may come from a stranger at that address."""
+    (address,) = free_addresses(1)
+    member = {"address": address, "peers": [address], "secret": SECRET, "options": QUICK}
+
+    def all_work(node):
+        with suppress(tooz.ToozError, ReplidictError):
+            coordinator.heartbeat()
+            cache.set("key", 1)
+            dcs.touch_member({})
+        keys = {"tooz/members/group/me", "cachelib/plain/key", "/service/s/members/a"}
+        return keys <= node.keys() and node.leader("apscheduler/leader")
+
+    with ExitStack() as stack:
+        stack.callback(close_all)
+        with ReplicatedDict(tmp_path / "old", **member) as old:
+            url = url_with(old, tmp_path, old.create_token("app", write=""))
+            cache = ReplidictCache(url, timeout=3)
+            scheduler = BackgroundScheduler(timezone="UTC", jobstores={"default": ReplidictJobStore(url)})
+            scheduler.start()
+            stack.callback(scheduler.shutdown)
+            coordinator = coordination.get_coordinator(url, b"me")
+            coordinator.start()
+            stack.callback(coordinator.stop)
+            coordinator.join_group_create(b"group")
+            dcs = ReplidictDCS({"scope": "s", "name": "a", "data_dir": url}, get_mpp({}))
+            stack.callback(dcs.close)
+            wait_until(lambda: all_work(old), "all adapters work")
+
+        with ReplicatedDict(tmp_path / "new", **member) as new:
+            refused = copy_of(cache._opener())
+            wait_until(lambda: "belongs to another cluster" in refused.link.search.reasons(), "the token is refused")
+            assert refused.failure is None
+            url_with(new, tmp_path, new.create_token("app", write=""))
+            wait_until(lambda: all_work(new), "all adapters work again")
+            stack.close()
 
 
 def test_an_adapter_goes_on_when_its_token_is_narrowed(node):
