@@ -89,6 +89,7 @@ class Congestion:
         """Learn from a batch that has just been confirmed: adjust the size limit, and decide whether the process is
         *behind*, which means that it makes writes faster than the cluster confirms them.
 
+        `write_count` counts a write and its `before` operation as one, because they always share a batch.
         `queued_since` is when the oldest queued write was made, and `timeout` is how long the queued writes may take.
         """
         latency = max(now - sent_at, 1e-6)  # never 0, because `_resize` divides by it
