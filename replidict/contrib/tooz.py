@@ -89,7 +89,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     """The coordinator. The path of its URL is the node's directory, and the query string contains arguments for
     `ReplicatedDict`.
 
-    For example: `replidict:///var/lib/service/coordination?address=a:9001&discover=a:9001,b:9001,c:9001&voter_count=3`.
+    For example: `replidict:///var/lib/service/coordination?address=a:9001&peers=a:9001,b:9001,c:9001`.
     To connect without being a member, leave out the path: `replidict://?connect=10.0.0.1:9001,10.0.0.2:9001`.
     Pass arguments that are not strings, such as `tls`, to `get_coordinator`. As in other drivers, `timeout` is the
     number of seconds after which the memberships and locks of a dead process expire. Applications that share a cluster
