@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, get_args, get_type_hints
 
 from prometheus_client import registry
@@ -91,25 +91,11 @@ def _status_metrics(status: Status) -> Iterable[Metric]:
             yield GaugeMetricFamily(f"replidict_{name}", meaning, value)
 
 
-def _role_metric(status: Status) -> Metric:
-    family = GaugeMetricFamily("replidict_role", "1 for the role of this node, 0 for the others", labels=["role"])
-    for role in ROLES:
-        family.add_metric([role], role == status.role)
-    return family
-
-
-def _round_trip_metric(seconds_by_peer: dict[str, float]) -> Metric:
-    meaning = "How long each member has recently taken to answer this leader"
-    family = GaugeMetricFamily("replidict_peer_round_trip_seconds", meaning, labels=["peer"])
-    for address, seconds in sorted(seconds_by_peer.items()):
-        family.add_metric([address], seconds)
-    return family
-
-
-def _zone_metric(status: Status) -> Metric:
-    family = GaugeMetricFamily("replidict_zone_voters", "Voters in each zone", labels=["zone"])
-    for zone, count in Counter(status.voter_zones).items():
-        family.add_metric([zone], count)
+def _labelled_gauge(name: str, meaning: str, label: str, values: Mapping[str, float]) -> Metric:
+    """Return a gauge with one sample for each value of its label."""
+    family = GaugeMetricFamily(f"replidict_{name}", meaning, labels=[label])
+    for label_value, value in values.items():
+        family.add_metric([label_value], value)
     return family
 
 
@@ -215,11 +201,13 @@ class Collector(registry.Collector):
     def _collect(self, sees_prefix: Callable[[str], bool]) -> Iterable[Metric]:
         status = self._dict.status()
         yield from _status_metrics(status)
-        yield _role_metric(status)
+        roles = {role: role == status.role for role in ROLES}
+        yield _labelled_gauge("role", "1 for the role of this node, 0 for the others", "role", roles)
         if seconds_by_peer := round_trips(self._dict):
-            yield _round_trip_metric(seconds_by_peer)
+            meaning = "How long each member has recently taken to answer this leader"
+            yield _labelled_gauge("peer_round_trip_seconds", meaning, "peer", dict(sorted(seconds_by_peer.items())))
         if status.voter_zones:
-            yield _zone_metric(status)
+            yield _labelled_gauge("zone_voters", "Voters in each zone", "zone", Counter(status.voter_zones))
         self._update_counts()
         yield _job_metric({prefix: counts for prefix, counts in self._queues.items() if sees_prefix(prefix)})
         if quotas := [quota for quota in self._quotas if sees_prefix(quota.prefix)]:
