@@ -254,7 +254,7 @@ def url(tmp_path):
 
 @pytest.mark.parametrize(("adapter", "prefixes"), sorted(set(product(ADAPTERS, PREFIXES)) - RULED_OUT))
 def test_two_applications_never_see_or_clear_each_others_entries(url, adapter, prefixes):
-    """That also holds if one prefix begins with the other. An adapter that can't tell their keys apart refuses to clear."""
+    """That also holds if one prefix begins with the other. Some adapters then refuse to clear."""
     first_prefix, second_prefix = PREFIXES[prefixes]
     with ADAPTERS[adapter](url, first_prefix) as first, ADAPTERS[adapter](url, second_prefix) as second:
         first.store("a")
