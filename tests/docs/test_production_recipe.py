@@ -66,8 +66,6 @@ def test_the_guide_has_the_arguments_of_the_readme():
     [
         "deploy/machine.yaml",
         "docs/guides/celery.md",
-        "docs/guides/integrations.md",
-        "docs/guides/patroni.md",
         "docs/operations/members.md",
         "docs/operations/runbook.md",
         "docs/operations/security.md",

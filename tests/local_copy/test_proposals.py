@@ -340,6 +340,20 @@ def test_an_operation_before_a_write_delays_no_other_batch(p: Process) -> None:
         assert len(p.step()) == 1
 
 
+def test_a_write_with_an_operation_before_it_shows_the_base_latency(p: Process) -> None:
+    """No batch with such a write could be smaller. So if the network becomes slow, the batches grow again."""
+    for _ in range(100):
+        p.count(2 * SMALL_BYTES, before=increment("counter"))
+    commands = p.step()
+    for latency in [0.0] + [0.5] * 8:
+        p.now += latency
+        p.commit(*commands)
+        commands = p.step()
+        if latency == 0:
+            p.proposals._congestion.batch_bytes = SMALL_BYTES
+    assert p.proposals._congestion.batch_bytes > 4 * SMALL_BYTES
+
+
 def test_a_batch_that_depends_on_the_clock_says_so(p: Process) -> None:
     """A batch that contains a write with a TTL is sent as a `TimedBatch`. The leader then updates the cluster's clock
     first, so that the TTL doesn't count from an earlier time.
