@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from typing_extensions import override
 
@@ -95,6 +95,18 @@ def _shielded() -> AbstractContextManager[object]:
     iteration of the event loop, causing a busy loop."""
     anyio: Any = sys.modules.get("anyio")
     return nullcontext() if anyio is None else anyio.CancelScope(shield=True)
+
+
+class AsyncClosing:
+    """An asynchronous context manager that awaits `close` at the end of the block."""
+
+    close: Callable[..., Coroutine[Any, Any, None]]
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()
 
 
 Taken = TypeVar("Taken", bound=AbstractAsyncContextManager[Any])

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from inspect import isawaitable
 from typing import Any, Self
 
-from replidict.aio.calls import must_end
+from replidict.aio.calls import AsyncClosing, must_end
 from replidict.aio.waiting import Inbox, TaskWaiter
 from replidict.aio.watch import AT_ONCE, Watch
 from replidict.api.listener import BaseListener
@@ -19,7 +19,7 @@ _listeners: set[Listener] = set()
 listener."""
 
 
-class Listener(BaseListener):
+class Listener(BaseListener, AsyncClosing):
     """Calls or awaits a function for each change, in a task of its own. Created by `AsyncDict.on_change`.
 
     A listener that is used in an `async with` statement is closed at the end of the block.
@@ -85,9 +85,3 @@ class Listener(BaseListener):
         await asyncio.wait([self._task], timeout=self._timeout)
         if not self._task.done():
             self._log_slow_call()
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *exception: object) -> None:
-        await self.close()

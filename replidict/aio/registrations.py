@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Self
-
+from replidict.aio.calls import AsyncClosing
 from replidict.aio.waiting import Driver
 from replidict.api.core import V
 from replidict.api.registrations import BaseRegistration
 from replidict.options import Seconds
 
 
-class Registration(BaseRegistration[V]):
+class Registration(BaseRegistration[V], AsyncClosing):
     """A key that exists for as long as this process lives. Like `replidict.Registration`, but `update` and `close` are
     coroutines and the context manager is asynchronous.
 
@@ -32,9 +31,3 @@ class Registration(BaseRegistration[V]):
     async def close(self) -> None:
         """End the registration, and delete its key. If the call is cancelled, the registration still ends."""
         await self._driver.run(self._close)
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *exception: object) -> None:
-        await self.close()

@@ -7,13 +7,13 @@ from datetime import datetime
 from inspect import isawaitable
 from typing import Self
 
-from replidict.aio.calls import ended, must_end
+from replidict.aio.calls import AsyncClosing, ended, must_end
 from replidict.aio.waiting import Driver
 from replidict.api.schedules import BaseSchedule
 from replidict.runtime.stop_signals import is_from_signal
 
 
-class Schedule(BaseSchedule):
+class Schedule(BaseSchedule, AsyncClosing):
     """A schedule that this process follows in a task. Like `replidict.Schedule`, but `close` is a coroutine and the
     context manager is asynchronous.
 
@@ -38,12 +38,6 @@ class Schedule(BaseSchedule):
         if asyncio.current_task() is not self._value_task:
             self._task.cancel()
             await ended(self._task, self._timeout)
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *exception: object) -> None:
-        await self.close()
 
     async def _run(self, driver: Driver) -> None:
         """At each due time, compute the value and put the job, until the schedule ends."""

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
 from typing_extensions import override
 
-from replidict.api.core import ABSENT, D, DictCore, K, T, Unpicklable, V, refuse_attribute
+from replidict.api.core import ABSENT, D, DictCore, FixedSettings, K, T, Unpicklable, V
 from replidict.calls.lost_changes import check_read
 from replidict.messages.effects import Row
 from replidict.messages.queries import Find
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 K2 = TypeVar("K2", bound=Hashable)
 
 
-class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K, V]):
+class ConsistentView(FixedSettings, Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K, V]):
     """A mapping with the contents of a dict, whose reads first wait until this node is recent enough.
     `ReplicatedDict.with_consistency` returns it.
 
@@ -89,12 +89,6 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
         self._linearizable = linearizable
         self._max_staleness = max_staleness
         self._timeout = timeout
-
-    if not TYPE_CHECKING:  # otherwise type checkers would accept every attribute
-
-        def __setattr__(self, name: str, value: object) -> None:
-            refuse_attribute(self, name)
-            super().__setattr__(name, value)
 
     # -- reading ----------------------------------------------------------------------------------------------------
 
