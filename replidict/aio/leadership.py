@@ -14,10 +14,9 @@ from typing import Self
 
 from replidict.aio.calls import ended
 from replidict.aio.waiting import Driver, TaskWaiter
-from replidict.api.core import Unpicklable
-from replidict.api.leadership import WorkResult, failure_of, next_pause, stand
-from replidict.api.locks import Held, is_held, release
-from replidict.errors import ClosedError, ReplidictError
+from replidict.api.leadership import BaseLeadership, WorkResult, failure_of, next_pause
+from replidict.api.locks import Held, release
+from replidict.errors import ReplidictError
 from replidict.local_copy.locks import LockSpec
 from replidict.runtime.stop_signals import is_from_signal
 from replidict.text import brief
@@ -30,7 +29,7 @@ CANCELLED_HINT = (
 )
 
 
-class Leadership(Unpicklable):
+class Leadership(BaseLeadership):
     """A candidate for leadership: a task that waits for a lock, and awaits `work(held)` while it holds the lock.
 
     - If the lock is lost, the work is cancelled, and the candidate waits for the lock again.
@@ -43,24 +42,12 @@ class Leadership(Unpicklable):
     The task also exits when `stop` is called, or at the end of the `async with` block.
     """
 
-    _instead = "open the directory there with share=True, and call run_as_leader() there"
-
     def __init__(self, driver: Driver, spec: LockSpec, work: Callable[[Held], Awaitable[object]]) -> None:
+        super().__init__(driver.core, spec)
         self._driver = driver
-        self._core = driver.core
-        self._spec = spec
         self._work = work
-        self._held: Held | None = None
         self._work_task: asyncio.Task[None] | None = None
-        self.error: Exception | None = None
-        """The error that stopped this candidate, if any. Otherwise, the most recent error that the work raised, or
-        None."""
         self._task = asyncio.get_running_loop().create_task(self._campaign(), name=f"candidate {spec.name}")
-
-    @property
-    def is_leader(self) -> bool:
-        """Whether this candidate is the leader, which means that it holds the lock and has not lost it."""
-        return is_held(self._held)
 
     async def stop(self) -> None:
         """Stop this candidate: cancel its work, wait for the work to finish, and release the lock.
@@ -87,7 +74,7 @@ class Leadership(Unpicklable):
 
     async def _campaign(self) -> None:
         """Acquire the lock and run the work, repeatedly, until the work finishes or this candidate is stopped."""
-        copy = self._core.copy
+        copy = self._copy
         pause = 0.0
         while True:
             waiter = self._driver.waiter()
@@ -105,19 +92,10 @@ class Leadership(Unpicklable):
         """Wait for the lock, however long that takes. Returns None if it can't be requested."""
         try:
             await waiter.run(waiter.until_loaded(inf))
-            held = await waiter.run(stand(waiter, self._core, self._spec, self._note_error))
-        except ClosedError:
-            return None
+            return await waiter.run(self._wait_for_lock(waiter))
         except ReplidictError as error:
-            if self._core.copy.failure is None:  # otherwise the whole dict has stopped
-                self.error = error
-                logger.exception("run_as_leader(%r) has stopped, because the lock can't be requested", self._spec.name)
+            self._report_failed_request(error, logger)
             return None
-        assert held is not None, "a task is stopped by cancelling it"
-        return held
-
-    def _note_error(self, error: Exception | None) -> None:
-        self.error = error
 
     async def _lead(self, held: Held, waiter: TaskWaiter) -> WorkResult:
         """Run the work in a task until it ends or the lock is lost, and then release the lock."""
@@ -131,14 +109,14 @@ class Leadership(Unpicklable):
             work.cancel()
             await asyncio.wait([work])
         except asyncio.CancelledError:  # this candidate is being stopped
-            self._core.copy.locks.end_work(held._request)  # sets `held.lost`, but keeps the lock
+            self._copy.locks.end_work(held._request)  # sets `held.lost`, but keeps the lock
             work.cancel()
             with suppress(asyncio.CancelledError):  # raised if `stop` is called twice
-                await ended(work, self._core.timeout)
+                await ended(work, self._timeout)
             if work.done():
                 self._outcome(work, held)  # logs the work's error, if it has raised one
             else:
-                self._core.copy.locks.abandon_work(held._request)  # calls the `on_lost` callbacks, and releases it
+                self._copy.locks.abandon_work(held._request)  # calls the `on_lost` callbacks, and releases it
             raise
         else:
             return self._outcome(work, held)
@@ -146,7 +124,7 @@ class Leadership(Unpicklable):
             self._held = None
             self._work_task = None
             with suppress(ReplidictError):  # if the node has stopped, the next request for the lock says so
-                await self._driver.run(release, held, self._core.timeout)
+                await self._driver.run(release, held, self._timeout)
 
     async def _run_work(self, held: Held) -> None:
         """Call and await the program's function. Raises `TypeError` if its result can't be awaited."""

@@ -24,7 +24,7 @@ from replidict.api.locks import (
 )
 from replidict.calls.arguments import check_has_run, check_iterates_nothing
 from replidict.calls.sub_dict_names import shares_names
-from replidict.errors import ClosedError, ReplidictError
+from replidict.errors import ClosedError, ReplidictError, raise_copy
 from replidict.local_copy.locks import PREFIX_LEVEL, LockSpec
 from replidict.local_copy.waiting import CTRL_C_GRACE, LEADER_POLL, Steps, ThreadWaiter, Waiter, run, while_led
 from replidict.options import Seconds
@@ -69,6 +69,8 @@ def failure_of(error: BaseException) -> Exception:
 
 def candidate_spec(core: DictCore[Any, Any], name: str, ttl: Seconds, info: str) -> LockSpec:
     """Validate the arguments of `run_as_leader`. Refuses a candidate whose own program keeps it from ever leading."""
+    if core.copy.failure is not None:
+        raise_copy(core.copy.failure)
     spec = lock_spec(name, ttl, shared=False, info=info, prefix=core.keyspace.prefix)
     if spec.added_prefix and keeps_names_shared(core):
         why = f"that needs feature level {PREFIX_LEVEL}, and this dict has a lower max_feature_level"
@@ -76,32 +78,51 @@ def candidate_spec(core: DictCore[Any, Any], name: str, ttl: Seconds, info: str)
     return spec
 
 
-def stand(
-    waiter: Waiter,
-    core: DictCore[Any, Any] | None,
-    spec: LockSpec,
-    note_error: Callable[[Exception | None], object],
-    is_stopping: Callable[[], bool] = lambda: False,
-) -> Steps[Held | None]:
-    """Wait for a candidate's lock. Returns None if the candidate is stopped.
+class BaseLeadership(Unpicklable):
+    """The base class of `Leadership` and of its asyncio counterpart."""
 
-    During an upgrade, a sub-dict's candidate waits for the feature level. If it gave up, nobody would lead once the
-    last old program is gone. Meanwhile, `note_error` is told why it waits.
-    """
-    try:
-        return (yield from acquire(waiter, core, spec, seconds=None))
-    except NamesStillShared as error:
-        note_error(error)
-        logger.warning("run_as_leader(%r) waits, because %s", spec.name, error)
-    while shares_names(waiter.copy) and waiter.copy.failure is None:
-        if is_stopping():
-            return None
-        yield LEVEL_POLL
-    note_error(None)
-    return (yield from acquire(waiter, core, spec, seconds=None))
+    _instead = "open the directory there with share=True, and call run_as_leader() there"
+
+    def __init__(self, core: DictCore[Any, Any], spec: LockSpec) -> None:
+        self._copy = core.copy
+        self._spec = spec
+        self._timeout = core.timeout
+        self._core: DictCore[Any, Any] | None = core  # keeps the dict open until this candidate has stopped
+        self._held: Held | None = None
+        self.error: Exception | None = None
+        """The most recent error, whether `work` raised it or it stopped this candidate. None if there was none."""
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this candidate is the leader. This is False as soon as another process may have the lock."""
+        return is_held(self._held)
+
+    def _wait_for_lock(self, waiter: Waiter, is_stopping: Callable[[], bool] = lambda: False) -> Steps[Held | None]:
+        """Wait for the candidate's lock. Returns None if the candidate is stopped.
+
+        During an upgrade, a sub-dict's candidate waits for the feature level. If it gave up, nobody would lead once the
+        last old program is gone. Meanwhile, `error` says why it waits.
+        """
+        try:
+            return (yield from acquire(waiter, self._core, self._spec, seconds=None))
+        except NamesStillShared as error:
+            self.error = error
+            logger.warning("run_as_leader(%r) waits, because %s", self._spec.name, error)
+        while shares_names(self._copy) and self._copy.failure is None:
+            if is_stopping():
+                return None
+            yield LEVEL_POLL
+        self.error = None
+        return (yield from acquire(waiter, self._core, self._spec, seconds=None))
+
+    def _report_failed_request(self, error: ReplidictError, log: logging.Logger) -> None:
+        """Store and log why the lock can't be requested, unless the whole dict is closed or has stopped."""
+        if not isinstance(error, ClosedError) and self._copy.failure is None:
+            self.error = error
+            log.exception("run_as_leader(%r) has stopped, because the lock can't be requested", self._spec.name)
 
 
-class Leadership(Unpicklable):
+class Leadership(BaseLeadership):
     """A candidate for leadership. It waits for a lock, and runs `work(held)` in a thread while it holds the lock.
 
     - If the lock is lost, `held.lost` is set. `work` must then return, and the candidate waits for the lock again.
@@ -122,28 +143,15 @@ class Leadership(Unpicklable):
         False
     """
 
-    _instead = "open the directory there with share=True, and call run_as_leader() there"
-
     def __init__(self, core: DictCore[Any, Any], spec: LockSpec, work: Callable[[Held], object]) -> None:
-        self._copy = core.copy
-        self._spec = spec
+        super().__init__(core, spec)
         self._work = work
-        self._timeout = core.timeout
-        self._core: DictCore[Any, Any] | None = core  # keeps the dict open until this candidate has stopped
         self._waiter = ThreadWaiter(core.copy)
         self._stopping = Latch()
         self._ended = Latch()
         self._is_interrupted = False  # whether `stop` was called after Ctrl-C
-        self._held: Held | None = None
-        self.error: Exception | None = None
-        """The most recent error, whether `work` raised it or it stopped this candidate. None if there was none."""
         self._thread = threading.Thread(target=self._run, name=f"candidate {spec.name}", daemon=True)
         self._thread.start()
-
-    @property
-    def is_leader(self) -> bool:
-        """Whether this candidate is the leader. This is False as soon as another process may have the lock."""
-        return is_held(self._held)
 
     def stop(self) -> None:
         """Stop this candidate: set `held.lost`, wait for `work` to return, and release the lock.
@@ -201,18 +209,10 @@ class Leadership(Unpicklable):
     def _acquire(self) -> Held | None:
         """Wait for the lock. Returns None if `stop` has ended the wait, or if the lock can't be requested."""
         try:
-            steps = stand(self._waiter, self._core, self._spec, self._note_error, lambda: self._stopping.is_set)
-            return self._waiter.run(steps)
-        except ClosedError:
-            return None
+            return self._waiter.run(self._wait_for_lock(self._waiter, lambda: self._stopping.is_set))
         except ReplidictError as error:
-            if self._copy.failure is None:  # otherwise the whole dict has stopped
-                self.error = error
-                logger.exception("run_as_leader(%r) has stopped, because the lock can't be requested", self._spec.name)
+            self._report_failed_request(error, logger)
             return None
-
-    def _note_error(self, error: Exception | None) -> None:
-        self.error = error
 
     def _lead(self, held: Held) -> WorkResult:
         """Run `work` once, and release the lock."""
