@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 from typing_extensions import override
 
 from replidict.api.core import ABSENT, D, DictCore, FixedSettings, K, T, Unpicklable, V
-from replidict.calls.lost_changes import check_read
 from replidict.messages.effects import Row
 from replidict.messages.queries import Find
 from replidict.options import Seconds
@@ -115,20 +114,13 @@ class ConsistentView(FixedSettings, Unpicklable, MutableMapping[K, V], Reversibl
         core = self._core
         return core.run(core.fetching, key, query, self._linearizable, self._max_staleness, self._timeout)
 
-    def _value_of(self, key: K, row: Row) -> V:
-        """Decode a fetched value, and check for a mistake such as `view[key].append(item)`."""
-        core = self._core
-        value: V = core.codec.decode(key, row.value)
-        check_read(core.keyspace, core.codec, key, value, row.revision)
-        return value
-
     @override
     def __getitem__(self, key: K) -> V:
         if (query := self._query_for(key)) is None:
             return self._caught_up()[key]
         if (row := self._fetch(key, query)) is None:
             raise KeyError(key)
-        return self._value_of(key, row)
+        return self._core.decode_checked(key, row)
 
     @overload
     def get(self, key: K, /) -> V | None: ...
@@ -148,7 +140,7 @@ class ConsistentView(FixedSettings, Unpicklable, MutableMapping[K, V], Reversibl
         if (query := self._query_for(key)) is None:
             return self._caught_up().get(key, default)
         row = self._fetch(key, query)
-        return default if row is None else self._value_of(key, row)
+        return default if row is None else self._core.decode_checked(key, row)
 
     @override
     def __contains__(self, key: object) -> bool:
