@@ -112,7 +112,7 @@ class ConsistentView(FixedSettings, Unpicklable, MutableMapping[K, V], Reversibl
         """Have the node catch up and read a key, in one round trip. A plain read can't do that, because it may find
         the key in the copy after all, for instance while it is registered."""
         core = self._core
-        return core.run(core.fetching, key, query, self._linearizable, self._max_staleness, self._timeout)
+        return core.run(core.fetch_row, key, query, self._linearizable, self._max_staleness, self._timeout)
 
     @override
     def __getitem__(self, key: K) -> V:

@@ -89,7 +89,7 @@ def row_of(machine: StateMachine, item: Item, values: bool = True, job: JobRecor
     return Row(item.key, value, item.revision, item.position, deadline, lease, job, expiring.wall_ms, own_deadline)
 
 
-def _find(copy: DictCopy, query: q.Find) -> Answer:
+def _answer_find(copy: DictCopy, query: q.Find) -> Answer:
     machine = copy.machine
     expected = query.expected
     changed = None
@@ -101,7 +101,7 @@ def _find(copy: DictCopy, query: q.Find) -> Answer:
     return Answer(0, machine.revision, rows, len(items), changed)
 
 
-def _pairs(copy: DictCopy, query: q.Pairs) -> Answer:
+def _answer_pairs(copy: DictCopy, query: q.Pairs) -> Answer:
     machine = copy.machine
     if query.prefix is None:
         revision = machine.settled
@@ -113,11 +113,11 @@ def _pairs(copy: DictCopy, query: q.Pairs) -> Answer:
     return Answer(0, revision, [row_of(machine, item, query.values) for item in items])
 
 
-def _count(copy: DictCopy, query: q.Count) -> Answer:
+def _answer_count(copy: DictCopy, query: q.Count) -> Answer:
     return Answer(count=count_keys(copy.machine, q.unpack_text(query.prefix)))
 
 
-def _last(copy: DictCopy, query: q.Last) -> Answer:
+def _answer_last(copy: DictCopy, query: q.Last) -> Answer:
     item = last_item(copy.machine, q.unpack_text(query.prefix))
     return Answer(rows=[] if item is None else [row_of(copy.machine, item)])
 
@@ -139,11 +139,11 @@ def last_item(machine: StateMachine, prefix: str) -> Item | None:
             reraise_signal()
 
 
-def _holders(copy: DictCopy, query: q.Holders) -> Answer:
+def _answer_holders(copy: DictCopy, query: q.Holders) -> Answer:
     return Answer(holders=holders_in(copy.machine, query.name))
 
 
-def _entries(copy: DictCopy, query: q.ReadEntries) -> Answer:
+def _answer_entries(copy: DictCopy, query: q.ReadEntries) -> Answer:
     """Return entries of a stream or queue: those after a number or, with `since`, those written after a revision."""
     # The order of the reads matters, because the stream may change meanwhile. The newest number is read before the
     # entries, and the `Series` after them, so that the caller can tell whether it has missed an entry.
@@ -160,11 +160,11 @@ def _entries(copy: DictCopy, query: q.ReadEntries) -> Answer:
     return Answer(rows=rows, count=newest_number, series=series, position=after, dropped=dropped_from(copy, prefix))
 
 
-def _count_entries(copy: DictCopy, query: q.CountEntries) -> Answer:
+def _answer_count_entries(copy: DictCopy, query: q.CountEntries) -> Answer:
     return Answer(count=length_of(copy, query.prefix))
 
 
-def _count_jobs(copy: DictCopy, query: q.CountJobs) -> Answer:
+def _answer_count_jobs(copy: DictCopy, query: q.CountJobs) -> Answer:
     outer_prefix = q.unpack_text(query.prefix)
     if not query.nested:
         return Answer(job_counts={"": counts_of(copy, outer_prefix)})
@@ -177,34 +177,34 @@ def _count_jobs(copy: DictCopy, query: q.CountJobs) -> Answer:
     return Answer(job_counts=counts)
 
 
-def _jobs(copy: DictCopy, query: q.Jobs) -> Answer:
+def _answer_jobs(copy: DictCopy, query: q.Jobs) -> Answer:
     jobs = jobs_of(copy, query.prefix, query.state, query.after, query.limit)
     return Answer(rows=[row_of(copy.machine, item, query.values, job) for job, item in jobs])
 
 
-def _tokens(copy: DictCopy, query: q.Tokens) -> Answer:
+def _answer_tokens(copy: DictCopy, query: q.Tokens) -> Answer:
     by_id = copy.machine.coordination.tokens.by_id
     tokens = by_id.copy().values() if query.token_id is None else [by_id.get(query.token_id)]
     return Answer(tokens=[token for token in tokens if token is not None])
 
 
-def _quotas(copy: DictCopy, query: q.Quotas) -> Answer:
+def _answer_quotas(copy: DictCopy, query: q.Quotas) -> Answer:
     table = copy.machine.quotas
     accounts = table.under(q.unpack_text(query.under)) if table else []
     return Answer(quotas=[(a.prefix, a.row.max_bytes, a.row.evict, a.used_bytes, a.row.evicted) for a in accounts])
 
 
 _ANSWERS: dict[type[q.Query], Callable[[DictCopy, Any], Answer]] = {
-    q.Find: _find,
-    q.Pairs: _pairs,
-    q.Count: _count,
-    q.Last: _last,
-    q.Holders: _holders,
-    q.ReadEntries: _entries,
-    q.CountEntries: _count_entries,
-    q.CountJobs: _count_jobs,
-    q.Jobs: _jobs,
-    q.Tokens: _tokens,
-    q.Quotas: _quotas,
+    q.Find: _answer_find,
+    q.Pairs: _answer_pairs,
+    q.Count: _answer_count,
+    q.Last: _answer_last,
+    q.Holders: _answer_holders,
+    q.ReadEntries: _answer_entries,
+    q.CountEntries: _answer_count_entries,
+    q.CountJobs: _answer_count_jobs,
+    q.Jobs: _answer_jobs,
+    q.Tokens: _answer_tokens,
+    q.Quotas: _answer_quotas,
     q.SumUsage: lambda copy, query: sum_usage(copy.machine, query),
 }

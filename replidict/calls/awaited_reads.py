@@ -48,7 +48,7 @@ def ask_without_waiting(copy: DictCopy, query: queries.Query, seconds: float | N
     raise ReplidictError(f"{problem}, and asking the node would block the event loop: use {instead}, or change copy=")
 
 
-def reading(waiter: Waiter, function: Callable[[], Returned], seconds: float) -> Steps[Returned]:
+def repeat_with_answers(waiter: Waiter, function: Callable[[], Returned], seconds: float) -> Steps[Returned]:
     """Call a function. Each time that it needs the node, wait for the answer and call the function again."""
     copy = waiter.copy
     answers = Answers()

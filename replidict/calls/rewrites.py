@@ -66,9 +66,9 @@ class Rewrites:
     def read_up_to(self, waiter: Waiter, revision: int, seconds: float) -> Steps[int | None]:
         """Find the changes up to a revision that the dict has reached (rule 1). If there is a gap, return the revision
         after which it begins."""
-        archives = self._open_archives(self.keys, self._note)
+        archives = self._open_archives(self.keys, self._record_change)
         deadline = None
-        while self._position < revision and (lost := (yield from self._watch(waiter, seconds))):
+        while self._position < revision and (lost := (yield from self._read_from_node(waiter, seconds))):
             known = archives.read(min(lost.oldest, revision), revision)
             deadline = deadline or waiter.copy.clock() + ARCHIVE_WAIT
             if known > self._position:
@@ -77,20 +77,20 @@ class Rewrites:
                 yield from _pause(waiter, ARCHIVE_POLL)
             else:
                 gap = self._position
-                yield from self._watch_after_gap(waiter, revision, seconds)
+                yield from self._read_after_gap(waiter, revision, seconds)
                 return gap
         return None
 
-    def _watch_after_gap(self, waiter: Waiter, revision: int, seconds: float) -> Steps[None]:
+    def _read_after_gap(self, waiter: Waiter, revision: int, seconds: float) -> Steps[None]:
         """Read what the node still has (rule 2). A busy one keeps dropping changes, so each try leaves out more."""
         margin = 0
-        while self._position < revision and (lost := (yield from self._watch(waiter, seconds))):
+        while self._position < revision and (lost := (yield from self._read_from_node(waiter, seconds))):
             self._position = min(max(lost.oldest, self._position) + margin, revision)
             margin = 2 * margin + 1
 
     def catch_up(self, waiter: Waiter, seconds: float) -> Steps[None]:
         """Find the changes since the last call. If they are lost, stop following the keys (rule 3)."""
-        if self.keys and (yield from self._watch(waiter, seconds)):
+        if self.keys and (yield from self._read_from_node(waiter, seconds)):
             self.keys.clear()
             logger.warning(
                 "revert can't follow the writes after revision %d, which came during the call: if a key was created "
@@ -98,11 +98,11 @@ class Rewrites:
                 self._position,
             )
 
-    def _note(self, change: KeyChange) -> None:
+    def _record_change(self, change: KeyChange) -> None:
         if change.revision > self._after and change.kind != "expire" and (key := place_of(change)) in self.keys:
             self.written[key] = min(change.revision, self.written.get(key, change.revision))
 
-    def _watch(self, waiter: Waiter, seconds: float) -> Steps[HistoryLost | None]:
+    def _read_from_node(self, waiter: Waiter, seconds: float) -> Steps[HistoryLost | None]:
         """Read the changes up to the present from the node's memory. Returns the error if it no longer has them all."""
         copy = waiter.copy
         try:
@@ -112,7 +112,7 @@ class Rewrites:
                 while self._position < present:
                     if (found := cursor.read()) is not None:
                         for change in found.changes:
-                            self._note(change)
+                            self._record_change(change)
                         cursor.passed(found)
                     elif cursor.revision < present:
                         if copy.clock() >= deadline:

@@ -33,7 +33,7 @@ from replidict.messages.effects import Answer, Row
 from replidict.runtime.long_work import with_keep_alive_by_size
 
 
-def _keys(query: q.Find) -> Iterable[Touch]:
+def _touched_keys(query: q.Find) -> Iterable[Touch]:
     checked = [] if query.expected is None else [key for key, _ in query.expected.checks]
     keys = [*query.keys, *checked]
     if count_keys(keys) > QUERY_KEYS_MAX:
@@ -41,20 +41,20 @@ def _keys(query: q.Find) -> Iterable[Touch]:
     return (key_touch(key, writes=False) for key in with_keep_alive_by_size(keys))
 
 
-def _listing(query: Any) -> list[Touch]:
+def _touched_listing(query: Any) -> list[Touch]:
     return [Touch("listing", q.unpack_text(query.prefix or b""), writes=False)]
 
 
-def _entries(query: Any) -> list[Touch]:
+def _touched_entries(query: Any) -> list[Touch]:
     return [Touch("entries", query.prefix, writes=False)]
 
 
-def _lock(query: q.Holders) -> list[Touch]:
+def _touched_lock(query: q.Holders) -> list[Touch]:
     return [] if query.name is None else [Touch("lock", query.name, writes=False)]
 
 
-def _queue(query: q.CountJobs) -> list[Touch]:
-    return _listing(query) if query.nested else [Touch("entries", q.unpack_text(query.prefix), writes=False)]
+def _touched_queues(query: q.CountJobs) -> list[Touch]:
+    return _touched_listing(query) if query.nested else [Touch("entries", q.unpack_text(query.prefix), writes=False)]
 
 
 def check_query(access: Access, query: q.Query) -> None:
@@ -77,7 +77,7 @@ def answer_for(access: Access, copy: DictCopy, query: q.Query) -> Answer:
     return TOUCHES[type(query)].answer(access, copy, query)
 
 
-def _in_full(access: Access, copy: DictCopy, query: q.Query) -> Answer:
+def _answer_in_full(access: Access, copy: DictCopy, query: q.Query) -> Answer:
     """Answer a query without filtering, because it reads only what it names. A listing, or a query that names nothing,
     needs the right to read all keys."""
     named = [touch for touch in TOUCHES[type(query)].touches(query) if touch.kind != "listing"]
@@ -85,7 +85,7 @@ def _in_full(access: Access, copy: DictCopy, query: q.Query) -> Answer:
     return answer_to(copy, query)
 
 
-def _find(access: Access, copy: DictCopy, query: q.Find) -> Answer:
+def _answer_find(access: Access, copy: DictCopy, query: q.Find) -> Answer:
     if (expected := query.expected) is not None:
         expected = replace(expected, ranges=as_seen_by(access, copy.machine, expected.ranges))
     distinct = dict(zip(canonical_keys(query.keys), query.keys, strict=True))  # equal keys get one row
@@ -93,26 +93,26 @@ def _find(access: Access, copy: DictCopy, query: q.Find) -> Answer:
     return answer if access.reads_all else replace(answer, count=0)
 
 
-def _holders(access: Access, copy: DictCopy, query: q.Holders) -> Answer:
+def _answer_holders(access: Access, copy: DictCopy, query: q.Holders) -> Answer:
     holders = [each for each in answer_to(copy, query).holders if access.allows(Touch("lock", each[0], False))]
     return Answer(holders=[(name, replace(ticket, request=0, lease=0), n) for name, ticket, n in holders])
 
 
-def _job_counts(access: Access, copy: DictCopy, query: q.CountJobs) -> Answer:
+def _answer_count_jobs(access: Access, copy: DictCopy, query: q.CountJobs) -> Answer:
     counts = answer_to(copy, query).job_counts
     under = q.unpack_text(query.prefix)
     return Answer(job_counts={rest: each for rest, each in counts.items() if access.may_read(under + rest)})
 
 
-def _jobs(access: Access, copy: DictCopy, query: q.Jobs) -> Answer:
+def _answer_jobs(access: Access, copy: DictCopy, query: q.Jobs) -> Answer:
     return Answer(rows=[*map(_without_request, answer_to(copy, query).rows)])
 
 
-def _quotas(access: Access, copy: DictCopy, query: q.Quotas) -> Answer:
+def _answer_quotas(access: Access, copy: DictCopy, query: q.Quotas) -> Answer:
     return Answer(quotas=[each for each in answer_to(copy, query).quotas if access.may_read(each[0])])
 
 
-def _usage(access: Access, copy: DictCopy, query: q.SumUsage) -> Answer:
+def _answer_usage(access: Access, copy: DictCopy, query: q.SumUsage) -> Answer:
     return sum_usage(copy.machine, query, access.visible(q.unpack_text(query.prefix)))
 
 
@@ -122,7 +122,7 @@ def _without_request(row: Row) -> Row:
     return row if row.job is None else replace(row, job=replace(row.job, request=min(row.job.request, 1), lease=0))
 
 
-def _merged(access: Access, copy: DictCopy, query: q.Pairs | q.Count | q.Last) -> Answer:
+def _answer_visible_keys(access: Access, copy: DictCopy, query: q.Pairs | q.Count | q.Last) -> Answer:
     """Answer a query for a prefix with only the keys that the token may read. If those are under several prefixes, run
     the query for each, and combine the answers."""
     query_prefix = q.unpack_text(query.prefix or b"")
@@ -147,7 +147,7 @@ def _answer_if_unchanged(copy: DictCopy, query: q.Pairs | q.Count | q.Last, pref
     if not view.is_of(copy.machine.items) or has_changed:
         return None
     rows = [row for answer in answers for row in answer.rows]
-    return _combined(query, view.revision, rows, sum(answer.count for answer in answers))
+    return _combine_rows(query, view.revision, rows, sum(answer.count for answer in answers))
 
 
 def _answer_from_snapshot(copy: DictCopy, query: q.Pairs | q.Count | q.Last, prefixes: tuple[str, ...]) -> Answer:
@@ -163,10 +163,10 @@ def _answer_from_snapshot(copy: DictCopy, query: q.Pairs | q.Count | q.Last, pre
         key_range = range_after("", None, False)
         with_values = True
     rows = [row_of(machine, items[key], with_values) for key in key_range.among(items) if key.startswith(prefixes)]
-    return _combined(query, revision, rows, len(rows))
+    return _combine_rows(query, revision, rows, len(rows))
 
 
-def _combined(query: q.Pairs | q.Count | q.Last, revision: int, rows: list[Row], count: int) -> Answer:
+def _combine_rows(query: q.Pairs | q.Count | q.Last, revision: int, rows: list[Row], count: int) -> Answer:
     if isinstance(query, q.Count):
         return Answer(count=count)
     if isinstance(query, q.Last):
@@ -181,17 +181,17 @@ class _Rule(NamedTuple):
 
 
 TOUCHES: dict[type, _Rule] = {
-    q.Find: _Rule(_keys, _find),
-    q.Pairs: _Rule(_listing, _merged),
-    q.Count: _Rule(_listing, _merged),
-    q.Last: _Rule(_listing, _merged),
-    q.SumUsage: _Rule(_listing, _usage),
-    q.Holders: _Rule(_lock, _holders),
-    q.ReadEntries: _Rule(_entries, _in_full),
-    q.CountEntries: _Rule(_entries, _in_full),
-    q.CountJobs: _Rule(_queue, _job_counts),
-    q.Jobs: _Rule(_entries, _jobs),
-    q.Quotas: _Rule(nothing, _quotas),
-    q.Tokens: _Rule(only_trusted("list the tokens"), _in_full),
+    q.Find: _Rule(_touched_keys, _answer_find),
+    q.Pairs: _Rule(_touched_listing, _answer_visible_keys),
+    q.Count: _Rule(_touched_listing, _answer_visible_keys),
+    q.Last: _Rule(_touched_listing, _answer_visible_keys),
+    q.SumUsage: _Rule(_touched_listing, _answer_usage),
+    q.Holders: _Rule(_touched_lock, _answer_holders),
+    q.ReadEntries: _Rule(_touched_entries, _answer_in_full),
+    q.CountEntries: _Rule(_touched_entries, _answer_in_full),
+    q.CountJobs: _Rule(_touched_queues, _answer_count_jobs),
+    q.Jobs: _Rule(_touched_entries, _answer_jobs),
+    q.Quotas: _Rule(nothing, _answer_quotas),
+    q.Tokens: _Rule(only_trusted("list the tokens"), _answer_in_full),
 }
 """For each query: what it names, and the function that answers a token."""

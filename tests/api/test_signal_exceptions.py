@@ -138,7 +138,7 @@ def test_every_call_passes_the_exception_on(tmp_path, kind):
         # `interrupt` raises the signal at random places of a use, and at every place in the functions whose names begin
         # with the given strings.
         for use in (values, extensions, typed_values):
-            interrupt(d, use, "_as_time", "Converter.load", "_of_object")
+            interrupt(d, use, "_as_time", "Converter.load", "_compare_objects")
         interrupt(d, transactions, "Body.__e", "Edit.__e", "KeyIndex._read")  # these set a variable or hold a lock
         for use in (*USES, administration):
             interrupt(d, use)

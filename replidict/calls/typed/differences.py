@@ -61,16 +61,16 @@ def differences(value: Any, back: Any, is_default: bool = False) -> list[Differe
     if fields is not None:  # it has named fields, as dataclasses and models do
         if back_fields is None or not _is_same_class(kind, back_kind):
             return [_other_class(kind, back_kind)]
-        return _of_fields(value, back, fields, back_fields)
+        return _compare_fields(value, back, fields, back_fields)
     if back_fields is None:
         if isinstance(value, _COLLECTIONS) and isinstance(back, _COLLECTIONS):
-            return _of_items(value, back, is_default)
+            return _compare_items(value, back, is_default)
         if isinstance(value, Mapping) and isinstance(back, Mapping):
-            return _of_mapping(value, back, is_default)
+            return _compare_mappings(value, back, is_default)
         if is_fake(kind) or is_fake(back_kind):
             return differences(real_value(value), real_value(back), is_default)
         if kind is back_kind:
-            return _of_object(value, back)
+            return _compare_objects(value, back)
         if value == back:  # for instance, 1 in a float field
             return []
     # The value has come back as another class. Within a default, that is only pydantic's late conversion.
@@ -101,11 +101,11 @@ def _is_same_class(kind: type, other: type) -> bool:
     return kind is other or getattr(other, "__pydantic_generic_metadata__", {}).get("origin") is kind
 
 
-def _within(step: str, found: list[Difference]) -> list[Difference]:
+def _prefix_paths(step: str, found: list[Difference]) -> list[Difference]:
     return [each._replace(path=step + each.path) for each in found]
 
 
-def _of_fields(value: Any, back: Any, fields: dict[str, Any], back_fields: dict[str, Any]) -> list[Difference]:
+def _compare_fields(value: Any, back: Any, fields: dict[str, Any], back_fields: dict[str, Any]) -> list[Difference]:
     """Compare an object with `back`, the object of the same class that a reader gets. `fields` and `back_fields` are
     their fields, by name."""
     kind: Any = type(value)
@@ -157,7 +157,7 @@ def _within_fields(kind: type, by_field: dict[str, list[Difference]]) -> list[Di
     result = []
     for name, different in by_field.items():
         owned = [each if each.owner else each._replace(owner=kind, field=name) for each in different]
-        result += _within(f".{name}", owned)
+        result += _prefix_paths(f".{name}", owned)
     return result
 
 
@@ -189,7 +189,7 @@ def _without_init(kind: Any) -> list[str]:
     return [each.name for each in dataclasses.fields(kind) if not each.init] if dataclasses.is_dataclass(kind) else []
 
 
-def _of_mapping(value: Mapping[Any, Any], back: Mapping[Any, Any], is_default: bool) -> list[Difference]:
+def _compare_mappings(value: Mapping[Any, Any], back: Mapping[Any, Any], is_default: bool) -> list[Difference]:
     """Compare two mappings. If a key was changed, the item at the same position is compared."""
     back_keys = list(back) if len(back) == len(value) else None
     result = [_CHANGED] if len(back) > len(value) else []
@@ -202,11 +202,11 @@ def _of_mapping(value: Mapping[Any, Any], back: Mapping[Any, Any], is_default: b
         else:
             different = [Difference("lost", "the key would be lost")]
         if different:
-            result += _within(f"[{brief(key)}]", different)
+            result += _prefix_paths(f"[{brief(key)}]", different)
     return result
 
 
-def _of_items(value: Any, back: Any, is_default: bool) -> list[Difference]:
+def _compare_items(value: Any, back: Any, is_default: bool) -> list[Difference]:
     """Compare a sequence or set with `back`, which is what a reader gets. See `differences` for `is_default`."""
     result = []
     if isinstance(value, deque) and value.maxlen not in (None, getattr(back, "maxlen", None)):
@@ -215,13 +215,13 @@ def _of_items(value: Any, back: Any, is_default: bool) -> list[Difference]:
     back_kinds = list(map(type, back))
     if isinstance(value, Set) or isinstance(back, Set):  # a set has no positions by which to pair the items
         if (missing := _missing_class(kinds, back_kinds)) is not None:
-            return _within("[...]", [_other_class(missing, back_kinds[0])])
-        return result + _within("[...]", _of_set(value, back))
+            return _prefix_paths("[...]", [_other_class(missing, back_kinds[0])])
+        return result + _prefix_paths("[...]", _compare_sets(value, back))
     if kinds != back_kinds and set(kinds) == set(back_kinds):  # a validator has sorted or filtered the items
         return [*result, _CHANGED]
     for position, (item, other) in enumerate(zip(value, back, strict=False)):
         if different := differences(item, other, is_default):
-            result += _within(f"[{position}]", different)
+            result += _prefix_paths(f"[{position}]", different)
     if len(value) != len(back):
         result.append(_CHANGED)
     return result
@@ -237,7 +237,7 @@ def _missing_class(kinds: list[type], back_kinds: list[type]) -> type | None:
     return None
 
 
-def _of_set(value: Any, back: Any) -> list[Difference]:
+def _compare_sets(value: Any, back: Any) -> list[Difference]:
     """Compare a set with `back`, the set that a reader gets. Stops at the first item that doesn't come back
     unchanged."""
     are_both_sets = isinstance(value, Set) and isinstance(back, Set)
@@ -252,13 +252,13 @@ def _of_set(value: Any, back: Any) -> list[Difference]:
             continue
         if len(candidates) != 1:  # it is unclear what the item has become
             return [_CHANGED]
-        # `_of_items` has checked the classes.
+        # `_compare_items` has checked the classes.
         details = [each for each in differences(item, candidates[0]) if each.kind != "class"]
         return details or [_CHANGED]
     return []
 
 
-def _of_object(value: Any, back: Any) -> list[Difference]:
+def _compare_objects(value: Any, back: Any) -> list[Difference]:
     """Compare two objects of a class that has no named fields, such as paths."""
     if isinstance(value, re.Pattern) and value.flags != back.flags:
         return [Difference("lost", "the flags of the pattern would be lost")]

@@ -42,17 +42,17 @@ class ListItem(NamedTuple):
     data: Any
 
 
-def paired(olds: list[ListItem], news: list[ListItem]) -> tuple[dict[int, int], list[int]]:
+def pair_items(olds: list[ListItem], news: list[ListItem]) -> tuple[dict[int, int], list[int]]:
     """Return the new position of each old item that was found, and the old items whose fate is unclear: each of them
     may have been removed, or may be one of the new items."""
-    moves, unclear = _paired_by_content(olds, news)
+    moves, unclear = _pair_by_content(olds, news)
     unpaired_new = set(range(len(news))) - set(moves.values())
     if not unpaired_new or len(moves) == len(olds):
         return moves, unclear
     # Pair the changed items by their identity.
-    new_groups = _grouped(news, _identity)
+    new_groups = _group_positions(news, _identity)
     unpaired_old: list[int] = []
-    for (kind, identity), old_positions in _grouped(olds, _identity).items():
+    for (kind, identity), old_positions in _group_positions(olds, _identity).items():
         new_positions = new_groups[kind, identity]
         if not new_positions and "id" in dict(identity):  # an item whose `id` is gone was simply removed
             continue
@@ -68,12 +68,12 @@ def paired(olds: list[ListItem], news: list[ListItem]) -> tuple[dict[int, int], 
     return moves, unclear
 
 
-def _paired_by_content(olds: list[ListItem], news: list[ListItem]) -> tuple[dict[int, int], list[int]]:
-    """Like `paired`, but only for the items whose known fields have not changed."""
+def _pair_by_content(olds: list[ListItem], news: list[ListItem]) -> tuple[dict[int, int], list[int]]:
+    """Like `pair_items`, but only for the items whose known fields have not changed."""
     moves: dict[int, int] = {}
     unclear: list[int] = []
-    new_groups = _grouped(news, _known_content)
-    for content, old_positions in _grouped(olds, _known_content).items():
+    new_groups = _group_positions(news, _known_content)
+    for content, old_positions in _group_positions(olds, _known_content).items():
         new_positions = new_groups[content]
         some_are_gone = 0 < len(new_positions) < len(old_positions)
         first_data = olds[old_positions[0]].data
@@ -84,7 +84,9 @@ def _paired_by_content(olds: list[ListItem], news: list[ListItem]) -> tuple[dict
     return moves, unclear
 
 
-def _grouped(items: list[ListItem], by: Callable[[Any, Any], Trait]) -> defaultdict[tuple[type, Trait], list[int]]:
+def _group_positions(
+    items: list[ListItem], by: Callable[[Any, Any], Trait]
+) -> defaultdict[tuple[type, Trait], list[int]]:
     """Return the positions of the items, by their class and the result of `by`."""
     groups = defaultdict[tuple[type, Trait], list[int]](list)
     for position, item in enumerate(items):

@@ -43,15 +43,15 @@ class RoundTrips:
 
     def usual(self, value: Any) -> Trip:
         """Store a value as its class serializes it."""
-        return self._trip(value, self._converter.dump(value))
+        return self._read_back(value, self._converter.dump(value))
 
     def exact(self, value: Any) -> Trip:
         """Like `usual`, but store a field's own value where the class would change it. Raises `Mismatch` if the value
         still does not survive."""
-        trip = self._best(value)
+        trip = self._closest_trip(value)
         if not trip.found:
             return trip
-        if harm := _lost(trip) or self._second_trip_changes(trip, self._best):
+        if harm := _lost(trip) or self._second_trip_changes(trip, self._closest_trip):
             raise Mismatch(f"{harm[0].described()}, which exact=True does not allow")
         return trip
 
@@ -64,7 +64,7 @@ class RoundTrips:
             return trip.found
         return _lost(trip) + by_serializers + self._second_trip_changes(trip, self.usual)
 
-    def _trip(self, value: Any, data: Any) -> Trip:
+    def _read_back(self, value: Any, data: Any) -> Trip:
         encoded = self._encode(data)
         back = self._converter.load(self._decode(encoded))
         found = guarded(differences, value, back)
@@ -73,7 +73,7 @@ class RoundTrips:
                 raise Mismatch(each.described())
         return Trip(value, data, encoded, back, found)
 
-    def _best(self, value: Any) -> Trip:
+    def _closest_trip(self, value: Any) -> Trip:
         """Encode a value so that it is read back with as few changes as possible: use its class's serializers, but
         bypass them for the parts that they change. Returns the encoded data with its remaining differences
         (`found`)."""
@@ -82,7 +82,7 @@ class RoundTrips:
         except (Mismatch, EncodingError):  # the class may be unable to read what its serializers return
             # Try without any serializer; if that fails too, raise the first error.
             with suppress(Mismatch, EncodingError):
-                return self._trip(value, self._converter.dump_own(value))
+                return self._read_back(value, self._converter.dump_own(value))
             raise
         try:
             return self._without_serializers(trip) if trip.found else trip
@@ -90,9 +90,9 @@ class RoundTrips:
             raise Mismatch(f"{trip.found[0].described()}, which exact=True does not allow") from error
 
     def _without_serializers(self, trip: Trip) -> Trip:
-        return self._trip(trip.value, guarded(self._restored, trip.value, trip.back, trip.data))
+        return self._read_back(trip.value, guarded(self._restore_own_data, trip.value, trip.back, trip.data))
 
-    def _restored(self, value: Any, back: Any, data: Any) -> Any:
+    def _restore_own_data(self, value: Any, back: Any, data: Any) -> Any:
         """Return `data` with the value's own data in place of each part that has changed. The other parts keep their
         serializers, which their validators may rely on."""
         if not differences(value, back):
@@ -105,7 +105,9 @@ class RoundTrips:
         do_parts_match = bool(value_parts) and value_parts.keys() == back_parts.keys()
         if isinstance(value, Set) or has_other_keys or not do_parts_match:  # it can't be compared part by part
             return self._converter.dump_own(value)
-        restored = {step: self._restored(part, back_parts[step], data[step]) for step, part in value_parts.items()}
+        restored = {
+            step: self._restore_own_data(part, back_parts[step], data[step]) for step, part in value_parts.items()
+        }
         if isinstance(data, dict):
             return data | restored | self._omitted_fields(value, back, data)
         items = [restored.get(position, item) for position, item in enumerate(data)]

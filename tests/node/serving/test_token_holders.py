@@ -74,7 +74,7 @@ def test_no_query_of_a_token_falls_through(d, monkeypatch):
 
     # Make the rule for `Pairs` answer without filtering, and remove the rule for `Count`.
     rules = token_answers.TOUCHES
-    monkeypatch.setitem(rules, q.Pairs, rules[q.Pairs]._replace(answer=token_answers._in_full))
+    monkeypatch.setitem(rules, q.Pairs, rules[q.Pairs]._replace(answer=token_answers._answer_in_full))
     monkeypatch.delitem(rules, q.Count)
     for query in (q.Pairs(None), q.Count(b"")):
         with pytest.raises(AccessDenied):
