@@ -64,7 +64,7 @@ class DueTimes:
                 due = next(CronSim(f"{seconds} * * * * *", max(time, minute - timedelta.resolution)))
                 # This minute may have no due second left, or lie in the first of the two hours that autumn repeats.
                 if due < minute + MINUTE:
-                    return real_value(due)  # type: ignore[no-any-return]
+                    return real_value(due)  # type: ignore[no-any-return]  # it returns a datetime for one
         except CronSimError as error:
             raise ValueError(
                 f"cron={brief(self._cron)}: {str(error).lower()}. The fields are minute, hour, day of the month, month "
