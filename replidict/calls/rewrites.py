@@ -64,8 +64,8 @@ class Rewrites:
         """The keys that were written or deleted, each with the revision of its first known change."""
 
     def read_up_to(self, waiter: Waiter, revision: int, seconds: float) -> Steps[int | None]:
-        """Find the changes up to a revision that the dict has reached (rule 1). If there is a gap, return the revision
-        after which it begins."""
+        """Record the changes up to a revision that the dict has reached, from the node's memory or else from archives.
+        If some are in neither, return the revision after which that gap begins."""
         archives = self._open_archives(self.keys, self._record_change)
         deadline = None
         while self._position < revision and (lost := (yield from self._read_from_node(waiter, seconds))):
@@ -82,14 +82,14 @@ class Rewrites:
         return None
 
     def _read_after_gap(self, waiter: Waiter, revision: int, seconds: float) -> Steps[None]:
-        """Read what the node still has (rule 2). A busy one keeps dropping changes, so each try leaves out more."""
+        """Record the changes that the node still has. A busy node keeps dropping some, so each try starts later."""
         margin = 0
         while self._position < revision and (lost := (yield from self._read_from_node(waiter, seconds))):
             self._position = min(max(lost.oldest, self._position) + margin, revision)
             margin = 2 * margin + 1
 
     def catch_up(self, waiter: Waiter, seconds: float) -> Steps[None]:
-        """Find the changes since the last call. If they are lost, stop following the keys (rule 3)."""
+        """Record the changes since the last call. If they are lost, warn, and stop following the keys."""
         if self.keys and (yield from self._read_from_node(waiter, seconds)):
             self.keys.clear()
             logger.warning(
