@@ -5,23 +5,21 @@ from __future__ import annotations
 from collections.abc import (
     Callable,
     Collection,
-    Hashable,
     ItemsView,
     Iterable,
     Iterator,
     KeysView,
     Mapping,
     MappingView,
-    MutableMapping,
     Reversible,
     Set,
     ValuesView,
 )
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, overload
 
 from typing_extensions import override
 
-from replidict.api.core import ABSENT, D, DictCore, FixedSettings, K, T, Unpicklable, V
+from replidict.api.core import ABSENT, D, DictCore, DictOperators, FixedSettings, K, T, Unpicklable, V
 from replidict.messages.effects import Row
 from replidict.messages.queries import Find
 from replidict.options import Seconds
@@ -30,10 +28,8 @@ from replidict.text import without_contents
 if TYPE_CHECKING:
     from replidict.api.core import Pairs
 
-K2 = TypeVar("K2", bound=Hashable)
 
-
-class ConsistentView(FixedSettings, Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K, V]):
+class ConsistentView(FixedSettings, Unpicklable, DictOperators[K, V], Reversible[K], Generic[K, V]):
     """A mapping with the contents of a dict, whose reads first wait until this node is recent enough.
     `ReplicatedDict.with_consistency` returns it.
 
@@ -184,20 +180,7 @@ class ConsistentView(FixedSettings, Unpicklable, MutableMapping[K, V], Reversibl
         return self._caught_up().copy()
 
     __copy__ = copy
-
-    @overload
-    def __or__(self, other: Mapping[K, V]) -> dict[K, V]: ...
-    @overload
-    def __or__(self, other: Mapping[K2, D]) -> dict[K | K2, V | D]: ...
-    def __or__(self, other: Mapping[Any, Any]) -> dict[Any, Any]:
-        return self.copy() | dict(other.items()) if isinstance(other, Mapping) else NotImplemented
-
-    @overload
-    def __ror__(self, other: Mapping[K, V]) -> dict[K, V]: ...
-    @overload
-    def __ror__(self, other: Mapping[K2, D]) -> dict[K | K2, V | D]: ...
-    def __ror__(self, other: Mapping[Any, Any]) -> dict[Any, Any]:
-        return dict(other.items()) | self.copy() if isinstance(other, Mapping) else NotImplemented
+    _as_dict = copy
 
     @override
     def __repr__(self) -> str:
@@ -289,10 +272,6 @@ class ConsistentView(FixedSettings, Unpicklable, MutableMapping[K, V], Reversibl
             EncodingError, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `ReplicatedDict.set`.
         """
         self._dict.update(other, **values)
-
-    def __ior__(self, other: Pairs[K, V]) -> Self:  # type: ignore[misc]  # accepts an iterable of pairs, like `dict`
-        self.update(other)
-        return self
 
     @override
     def clear(self) -> None:
