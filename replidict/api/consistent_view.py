@@ -5,24 +5,21 @@ from __future__ import annotations
 from collections.abc import (
     Callable,
     Collection,
-    Hashable,
     ItemsView,
     Iterable,
     Iterator,
     KeysView,
     Mapping,
     MappingView,
-    MutableMapping,
     Reversible,
     Set,
     ValuesView,
 )
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, overload
 
 from typing_extensions import override
 
-from replidict.api.core import ABSENT, D, DictCore, K, T, Unpicklable, V, refuse_attribute
-from replidict.calls.lost_changes import check_read
+from replidict.api.core import ABSENT, D, DictCore, DictOperators, FixedSettings, K, T, Unpicklable, V
 from replidict.messages.effects import Row
 from replidict.messages.queries import Find
 from replidict.options import Seconds
@@ -31,10 +28,8 @@ from replidict.text import without_contents
 if TYPE_CHECKING:
     from replidict.api.core import Pairs
 
-K2 = TypeVar("K2", bound=Hashable)
 
-
-class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K, V]):
+class ConsistentView(FixedSettings, Unpicklable, DictOperators[K, V], Reversible[K], Generic[K, V]):
     """A mapping with the contents of a dict, whose reads first wait until this node is recent enough.
     `ReplicatedDict.with_consistency` returns it.
 
@@ -90,12 +85,6 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
         self._max_staleness = max_staleness
         self._timeout = timeout
 
-    if not TYPE_CHECKING:  # otherwise type checkers would accept every attribute
-
-        def __setattr__(self, name: str, value: object) -> None:
-            refuse_attribute(self, name)
-            super().__setattr__(name, value)
-
     # -- reading ----------------------------------------------------------------------------------------------------
 
     def _caught_up(self) -> dict[K, V]:
@@ -119,14 +108,7 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
         """Have the node catch up and read a key, in one round trip. A plain read can't do that, because it may find
         the key in the copy after all, for instance while it is registered."""
         core = self._core
-        return core.run(core.fetching, key, query, self._linearizable, self._max_staleness, self._timeout)
-
-    def _value_of(self, key: K, row: Row) -> V:
-        """Decode a fetched value, and check for a mistake such as `view[key].append(item)`."""
-        core = self._core
-        value: V = core.codec.decode(key, row.value)
-        check_read(core.keyspace, core.codec, key, value, row.revision)
-        return value
+        return core.run(core.fetch_row, key, query, self._linearizable, self._max_staleness, self._timeout)
 
     @override
     def __getitem__(self, key: K) -> V:
@@ -134,7 +116,7 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
             return self._caught_up()[key]
         if (row := self._fetch(key, query)) is None:
             raise KeyError(key)
-        return self._value_of(key, row)
+        return self._core.decode_checked(key, row)
 
     @overload
     def get(self, key: K, /) -> V | None: ...
@@ -154,7 +136,7 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
         if (query := self._query_for(key)) is None:
             return self._caught_up().get(key, default)
         row = self._fetch(key, query)
-        return default if row is None else self._value_of(key, row)
+        return default if row is None else self._core.decode_checked(key, row)
 
     @override
     def __contains__(self, key: object) -> bool:
@@ -198,20 +180,7 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
         return self._caught_up().copy()
 
     __copy__ = copy
-
-    @overload
-    def __or__(self, other: Mapping[K, V]) -> dict[K, V]: ...
-    @overload
-    def __or__(self, other: Mapping[K2, D]) -> dict[K | K2, V | D]: ...
-    def __or__(self, other: Mapping[Any, Any]) -> dict[Any, Any]:
-        return self.copy() | dict(other.items()) if isinstance(other, Mapping) else NotImplemented
-
-    @overload
-    def __ror__(self, other: Mapping[K, V]) -> dict[K, V]: ...
-    @overload
-    def __ror__(self, other: Mapping[K2, D]) -> dict[K | K2, V | D]: ...
-    def __ror__(self, other: Mapping[Any, Any]) -> dict[Any, Any]:
-        return dict(other.items()) | self.copy() if isinstance(other, Mapping) else NotImplemented
+    _as_dict = copy
 
     @override
     def __repr__(self) -> str:
@@ -303,10 +272,6 @@ class ConsistentView(Unpicklable, MutableMapping[K, V], Reversible[K], Generic[K
             EncodingError, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `ReplicatedDict.set`.
         """
         self._dict.update(other, **values)
-
-    def __ior__(self, other: Pairs[K, V]) -> Self:  # type: ignore[misc]  # accepts an iterable of pairs, like `dict`
-        self.update(other)
-        return self
 
     @override
     def clear(self) -> None:
