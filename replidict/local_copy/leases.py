@@ -183,10 +183,10 @@ class HeldLeases:
         return lease is not None and lease.is_of_registration
 
     def ask(
-        self, ttl: float, done: Callable[[], object] = do_nothing, users: Users | None = None
+        self, ttl: float, done: Callable[[], object] = do_nothing, users: Users | None = None, *, later: bool = False
     ) -> tuple[HeldLease, Write]:
         """Request a lease of `ttl` seconds. `users` defaults to one user with a no-op callback. `done` is called when
-        the request has been answered.
+        the request has been answered. With `later`, the request is sent together with the next write.
 
         If the node has stopped, raises the error that stopped it.
         """
@@ -204,7 +204,7 @@ class HeldLeases:
         try:
             if self._closing:  # check after registering: `end_all` sets this before it looks for leases
                 raise ClosedError("this ReplicatedDict is being closed: it can't take any more leases or locks")
-            self._proposals.submit(write, is_call=False)
+            self._proposals.submit(write, is_call=False, later=later)
         except BaseException:
             self._held.pop(lease.id, None)
             raise
@@ -230,14 +230,14 @@ class HeldLeases:
 
         If the lease is lost before the lock is released, `on_lost` is called once with the reason, perhaps even during
         this call. The lease may not have been granted yet when this method returns, but the request for it is queued
-        ahead of all later writes.
+        ahead of all later writes. It is sent with the next one, so that it needs no commit of its own.
         """
         lease = self._shared.get(ttl)
         if lease is not None and self._may_reuse(lease):
             is_added = self._add_user(lease, request_number, on_lost)
             if is_added:
                 return lease
-        lease, _ = self.ask(ttl, users={request_number: on_lost})
+        lease, _ = self.ask(ttl, users={request_number: on_lost}, later=True)
         self._shared[ttl] = lease
         return lease
 

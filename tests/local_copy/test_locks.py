@@ -522,3 +522,12 @@ def test_the_deadlines_of_transactions_are_checked_regularly(process):
     process.locks.checks[check] = None
     process.run_for(3)
     assert check.call_count >= 3
+
+
+def test_a_new_lease_shares_the_batch_of_its_first_lock(process):
+    """The node is woken only once both are queued. Otherwise the first lock after a pause may cost a second commit."""
+    process.proposals._wake = process.proposals.step  # as if the node's thread ran as soon as it is woken
+    request = process.ask()
+    assert len(process.sent) == 1
+    process.commit()
+    assert request.state is HELD
