@@ -34,9 +34,11 @@ def stale_node_without_leader(root, missed, kind="own", known=("old", "unchanged
         if kind != "own":
             d = stack.enter_context(opener_for(d, root / "n0", kind, timeout=60)())
             assert not d.wait_ready(0)
-        if not kind.startswith("connected"):  # `connect` has already shown its copy
+        # `connect` has already shown its copy. Without a leader, it keeps looking for another node, and a read with a
+        # timeout of 0 fails between two connections.
+        if not kind.startswith("connected"):
             wait_until(lambda: copy_of(d).is_unconfirmed, "only the confirmation is missing")
-        d.get("anything", timeout=0)
+            d.get("anything", timeout=0)  # makes the copy fall back
 
         def errors_of(writes):
             begun = set()
