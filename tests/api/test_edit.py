@@ -10,6 +10,7 @@ from collections import Counter
 from contextlib import AsyncExitStack
 from contextvars import Context
 from dataclasses import dataclass, field
+from decimal import Decimal
 from functools import partial
 from itertools import count
 from textwrap import indent
@@ -26,6 +27,7 @@ from replidict import (
     ReplidictError,
     TransactionConflict,
 )
+from replidict.calls.value_codec import ValueCodec
 from replidict.errors import NoTurn
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import lock_of
@@ -629,3 +631,21 @@ def test_ctrl_c_while_an_edit_takes_two_locks_leaves_neither(d):
         d["after"] = point  # applied after the edit's requests
         wait_until(lambda: not d.locks(), "the locks are released")
     edit.__exit__(None, None, None)
+
+
+def test_a_changed_value_is_encoded_only_once(d, monkeypatch):
+    """Encoding is most of what the edit of a large record costs, so it isn't used to find an obvious change."""
+    d["record"] = {"n": 0}
+    monkeypatch.setattr(ValueCodec, "has_changed", lambda *_: pytest.fail("it has compared by encoding"))
+    with d.edit("record") as record:
+        record["n"] += 1
+    assert d["record"] == {"n": 1}
+
+
+@pytest.mark.parametrize("part", [float("nan"), Decimal("sNaN")])
+def test_a_value_that_is_not_equal_to_itself_can_be_unchanged(d, part):
+    """Such a value is not stored again, whether comparing it returns False or raises an error."""
+    revision = d.set("record", [part])
+    with d.edit("record"):
+        pass
+    assert d.versioned("record").revision == revision
