@@ -102,7 +102,7 @@ class Worker(BaseWorker):
             for number, slot in enumerate(self._slots, 1)
         ]
         for slot, task in zip(self._slots, tasks, strict=True):
-            task.add_done_callback(lambda _, slot=slot: self._leave(slot))  # type: ignore[misc]
+            task.add_done_callback(lambda _, slot=slot: self._leave(slot))  # type: ignore[misc]  # mypy can't infer it
         try:
             with containing_exits():
                 await waiter.run(self._until_grace_ends())
