@@ -38,7 +38,7 @@ from replidict.fsm import commands as cmd
 from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy.interfaces import Consensus
-from replidict.local_copy.proposals import Proposals, Write, refusal_in, result_of
+from replidict.local_copy.proposals import Proposals, Write, popping, refusal_in, result_of
 from replidict.local_copy.proposals import do_nothing as do_nothing
 from replidict.options import CLOCK_DRIFT
 from replidict.runtime.logging_thread import Logger
@@ -283,12 +283,9 @@ class HeldLeases:
         if self._shared.get(lease.ttl) is lease:
             self._shared.pop(lease.ttl, None)
         # Pop the callbacks one by one, so that each is called once, even if other threads add or remove some.
-        while True:
-            try:
-                _, on_lost = lease.users.popitem()
-            except KeyError:
-                return True
+        for _, on_lost in popping(lease.users.popitem):
             on_lost(why)
+        return True
 
     def check(self, lease: HeldLease) -> None:
         """Raise `LeaseLost` if the lease may have ended."""
