@@ -110,6 +110,7 @@ class JobRequest(LockRequest):
 
     def __init__(self, spec: JobSpec, number: int, woken: Callable[[], object]) -> None:
         super().__init__(spec.name, number, woken)
+        self.lock_name = None
         self.spec = spec
 
     def begin(self) -> GivenJob:
@@ -158,11 +159,6 @@ class JobRequest(LockRequest):
         if error is not None and self._passing_worker:  # this worker can't decode the job, so another must get it
             return cmd.PassJob(self.number, rest_ms, error, self._passing_worker)
         return cmd.EndAttempt(self.number, rest_ms, error, counts, fail=state is FAILED)
-
-    @property
-    @override
-    def lock_name(self) -> None:
-        return None
 
     @override
     def may_have_job(self, machine: StateMachine) -> bool:
