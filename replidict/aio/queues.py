@@ -241,7 +241,7 @@ class Job(BaseJob[V]):
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is not None:
             await self._driver.run(self._give_back_after_error, error)
-        elif self._leave(None):
+        elif self._leave_block(None):
             try:
                 await (self.done() if self._unawaited is None else self._give_back_or_fail(self._unawaited))
             except BaseException as failure:

@@ -56,7 +56,7 @@ class Worker(BaseWorker):
         self._is_interrupted |= is_interrupted()
         self._begin_stop()
         if running_in.get() is not self:
-            await ended(self._task, on_cancel=self._hurry)
+            await ended(self._task, on_cancel=self._skip_grace)
 
     async def __aenter__(self) -> Self:
         return self
@@ -81,7 +81,7 @@ class Worker(BaseWorker):
         self._is_interrupted = True
         self._interrupt()
         if self._was_cancelled:
-            self._hurry()
+            self._skip_grace()
         self._was_cancelled = True
 
     @override
@@ -98,30 +98,30 @@ class Worker(BaseWorker):
         waiter = self._supervisor
         assert isinstance(waiter, TaskWaiter)
         tasks = [
-            asyncio.create_task(self._run(slot), name=f"worker {self._name} {number}")
+            asyncio.create_task(self._run_slot(slot), name=f"worker {self._name} {number}")
             for number, slot in enumerate(self._slots, 1)
         ]
         for slot, task in zip(self._slots, tasks, strict=True):
-            task.add_done_callback(lambda _, slot=slot: self._leave(slot))  # type: ignore[misc]  # mypy can't infer it
+            task.add_done_callback(lambda _, slot=slot: self._end_slot(slot))  # type: ignore[misc]  # mypy can't infer it
         try:
             with containing_exits():
-                await waiter.run(self._until_grace_ends())
+                await waiter.run(self._supervise_until_grace_ends())
         except Exception as error:  # noqa: BLE001 -- `work` raises it
-            self._fail(error)
+            self._end_with_error(error)
         finally:  # this task is cancelled when its event loop shuts down
             self._begin_stop()
-            had_jobs = self._abandon()
+            had_jobs = self._give_back_running_jobs()
             for task in tasks:
                 if not task.cancelling():  # don't interrupt a handler's cleanup
                     task.cancel()
             try:
-                await waiter.run(self._settle(had_jobs))
+                await waiter.run(self._await_withdrawals(had_jobs))
                 await asyncio.wait(tasks, timeout=self._core.timeout)
             finally:
                 self._job_tasks.clear()  # breaks a reference cycle
                 self._note_end()
 
-    async def _run(self, slot: Slot) -> None:
+    async def _run_slot(self, slot: Slot) -> None:
         """Take jobs and run them, one at a time, until the worker stops."""
         waiter = slot.waiter
         task = asyncio.current_task()
@@ -129,7 +129,7 @@ class Worker(BaseWorker):
         running_in.set(self)
         try:
             while not task.cancelling():
-                job = await waiter.run(self._next(slot))
+                job = await waiter.run(self._next_job(slot))
                 if job is None:
                     return
                 # A handler may cancel its own task, or set context variables. That must not affect later jobs.
@@ -139,28 +139,28 @@ class Worker(BaseWorker):
         except (asyncio.CancelledError, GeneratorExit):
             raise
         except BaseException as error:  # noqa: BLE001 -- `work` raises it
-            self._fail(error)
+            self._end_with_error(error)
 
     async def _run_job(self, slot: Slot, parent: asyncio.Task[None], job: AbstractAsyncContextManager[object]) -> None:
         """Run a job in its own task. A `CancelledError` is the job's failure, unless the slot's task, `parent`, is
         being cancelled."""
         try:
             async with job:
-                with self._handling(slot, job):
-                    result = await self._call(slot, parent, job)
+                with self._supervise_call(slot, job):
+                    result = await self._call_handler(slot, parent, job)
                     self._after_handler(slot, result, "await it in the handler")
         except BaseException as error:
             if must_end(parent, error) or not self._only_ends_attempt(error):
                 raise
             self._log_failure(slot, job, error)
 
-    async def _call(self, slot: Slot, parent: asyncio.Task[None], job: object) -> object:
+    async def _call_handler(self, slot: Slot, parent: asyncio.Task[None], job: object) -> object:
         """Await the handler. If the slot's task, `parent`, is cancelled meanwhile, give the job back."""
         # Tell the task factory that a `sys.exit` in one of the handler's tasks should fail only this attempt.
         in_handler.set(self._only_ends_attempt)
         result = self._handler(job)
         if not isawaitable(result):
-            raise self._refuse(
+            raise self._refuse_handler(
                 slot,
                 f"the handler has returned {brief(result)}, which can't be awaited: write it with `async def`, or take "
                 "the queue from `a.sync`, whose workers are threads",

@@ -211,6 +211,7 @@ class HeldLeases:
         return lease, write
 
     def _on_grant_answered(self, lease: HeldLease, write: Write) -> None:
+        """Begin to count the ttl of a lease that was granted, or mark it as lost if its request has failed."""
         lease.open_write = None
         if write.result is True:
             self.acknowledged(lease, write.taken_at)
@@ -291,7 +292,7 @@ class HeldLeases:
         """Raise `LeaseLost` if the lease may have ended."""
         if self.expire_if_overdue(lease) or lease.why:
             # `lease.why` is empty if another thread is still marking the lease as lost.
-            why = lease.why or _loss_reason(lease, self._not_renewed(lease))
+            why = lease.why or _loss_reason(lease, self._why_not_renewed(lease))
             raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {why}")
 
     def revoke_if_lost(self, lease: HeldLease) -> None:
@@ -306,10 +307,10 @@ class HeldLeases:
         is_already_lost = bool(lease.why)  # a loss sets `why` first, and then `lost`
         if is_already_lost or not lease.granted or self._consensus.clock() < lease.until:
             return False
-        self.expire(lease, self._not_renewed(lease))
+        self.expire(lease, self._why_not_renewed(lease))
         return True
 
-    def _not_renewed(self, lease: HeldLease) -> str:
+    def _why_not_renewed(self, lease: HeldLease) -> str:
         """Return the reason for a lease that has run out. It mentions the GIL if that may be the cause."""
         why = "no renewal was acknowledged in time"
         wait = self._gil_wait()
@@ -415,7 +416,7 @@ class HeldLeases:
         """Extend a lease whose request or renewal was applied. `sent` is the time at which this process sent it."""
         lease.count_from(max(lease.counts_from, sent))  # do this first: `end_overdue` may run in another thread
         lease.granted = True
-        self._recheck(lease.id)  # if the answer is late, the lease may already have ended
+        self._expire_if_ended(lease.id)  # if the answer is late, the lease may already have ended
         self.due = min(self.due, lease.renewal)
         lease.on_acknowledged()
 
@@ -487,11 +488,11 @@ class HeldLeases:
         """Check the leases whose rows have changed. `names` are the names of all changed rows."""
         leases = [int(name.removeprefix("lease:")) for name in names if name.startswith("lease:")]
         for number in with_keep_alive(leases):
-            self._recheck(number)
+            self._expire_if_ended(number)
         if leases and self._dead_ranges:
-            self._end_dead(leases)
+            self._end_orphans(leases)
 
-    def _recheck(self, number: int) -> None:
+    def _expire_if_ended(self, number: int) -> None:
         lease = self._held.get(number)
         if lease is not None and lease.granted and not self._machine.coordination.clock.is_open(number):
             self.expire(lease, "according to the log, it has expired or was released", revoke=False)
@@ -499,16 +500,16 @@ class HeldLeases:
     def recheck_all(self) -> None:
         """Recheck all leases after a snapshot has been installed."""
         for number in list(self._held):
-            self._recheck(number)
-        self._end_dead(self._machine.coordination.leases.open)
+            self._expire_if_ended(number)
+        self._end_orphans(self._machine.coordination.leases.open)
 
     def end_leases_of(self, dead: list[range]) -> None:
         """End the leases with ids in these ranges, including those that later log entries open. They belong to this
         node's previous processes."""
         self._dead_ranges = dead
-        self._end_dead(self._machine.coordination.leases.open)
+        self._end_orphans(self._machine.coordination.leases.open)
 
-    def _end_dead(self, leases: Iterable[int]) -> None:
+    def _end_orphans(self, leases: Iterable[int]) -> None:
         """End those of these leases that belong to a dead process, are still open, and are not being ended yet."""
         orphans = sorted(
             lease

@@ -71,7 +71,7 @@ def sum_usage(machine: StateMachine, query: SumUsage, only: tuple[str, ...] | No
     sorted_runs = []  # one for each bucket
     for bucket in _sharing_gil(filter(None, buckets)):
         totals = _add_up(_decode_lines(bucket))
-        sorted_runs.append(_packed(sorted(totals)[: query.limit]))
+        sorted_runs.append(_keep_encoded(sorted(totals)[: query.limit]))
         bucket.clear()
     groups = _sharing_gil(islice(heapq.merge(*sorted_runs), query.limit))
     row_groups = in_parts(groups, size=lambda _: 1, most=GROUPS_PER_ROW)
@@ -143,7 +143,7 @@ def _sharing_gil(elements: Iterable[Element]) -> Iterator[Element]:
             due = perf_counter() + TURN
 
 
-def _packed(groups: list[_Group]) -> Iterator[_Group]:
+def _keep_encoded(groups: list[_Group]) -> Iterator[_Group]:
     """Return an iterator that keeps the groups encoded until they are read."""
     starts = range(0, len(groups), GROUPS_PER_BLOCK)
     blocks = [msgspec.msgpack.encode(groups[start : start + GROUPS_PER_BLOCK]) for start in starts]
