@@ -32,7 +32,7 @@ from replidict import (
     TransactionConflict,
 )
 from replidict.api.for_adapters import BlindWrite
-from replidict.api.transact import LOSSES
+from replidict.api.transaction_attempts import LOSSES
 from replidict.calls.read_set import ReadSet
 from replidict.fsm.access.rights import lock_of
 from replidict.fsm.key_map import items_of

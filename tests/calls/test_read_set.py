@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from replidict import Options, ReadTimeout, ReplicatedDict, TransactionConflict
-from replidict.api.transact import Attempts
+from replidict.api.transaction_attempts import Attempts
 from replidict.calls.keyspace import Keyspace
 from replidict.calls.read_set import FEW_KEYS, Changed, ReadSet
 from replidict.calls.remote_read_set import RemoteReadSet

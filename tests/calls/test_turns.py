@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from replidict import TransactionConflict
-from replidict.api.transact import LOSSES
+from replidict.api.transaction_attempts import LOSSES
 from replidict.calls.turns import LOCK_TTL, Line, Turns
 from replidict.local_copy.waiting import ThreadWaiter
 from replidict.testing import simulate
