@@ -18,7 +18,9 @@ from typing import Any, Self
 from replidict.api.bodies import OUTSIDE_THE_BODY, OpenBody, bypass_error, calling_transaction, is_in_body, running_body
 from replidict.api.core import DictCore
 from replidict.api.edit import is_in_edit
-from replidict.api.transaction import Transaction, TransactionState, conflict, named
+from replidict.api.transaction import Transaction
+from replidict.api.transaction_commit import conflict, named
+from replidict.api.transaction_state import TransactionState
 from replidict.calls.caller_warnings import warn_caller
 from replidict.calls.keyspace import Keyspace
 from replidict.calls.read_set import Changed

@@ -1,0 +1,376 @@
+"""`TransactionState`: what one run of a transaction's body has read, and the buffer of its writes.
+
+Rules:
+
+1. All reads of a body are consistent with each other. A read that would show another state than the earlier ones
+   raises `Changed`, which aborts the body.
+2. When the command is applied, the state machine checks that everything that the body read is still unchanged.
+3. A key that was only written is not checked. A key that was found absent must still be absent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from typing import Any, TypeAlias
+
+from sortedcontainers import SortedDict
+
+from replidict.api.bodies import BodyState, bypass_error, calling_transaction
+from replidict.api.scheduling.records import FOLDER
+from replidict.api.transaction_commit import Commit, conflict
+from replidict.calls.keyspace import Keyspace
+from replidict.calls.outside_reads import OutsideReads
+from replidict.calls.queues import ensure_stream_or_queue
+from replidict.calls.read_set import ReadSet
+from replidict.calls.remote_read_set import RemoteReadSet
+from replidict.calls.stale_writes import check_values
+from replidict.calls.value_codec import Typing, ValueCodec
+from replidict.calls.writeback import Assignments, tracker_for
+from replidict.errors import ReplidictError, raise_copy
+from replidict.fsm import commands as cmd
+from replidict.fsm.key_range import ByPrefix, KeyRange
+from replidict.fsm.outcomes import Item
+from replidict.fsm.values.codec import decode_key
+from replidict.fsm.values.equality import canonical_key
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.waiting import Steps, Waiter
+
+Store: TypeAlias = cmd.Put | cmd.Increment | cmd.Rewrite | cmd.Expiring
+OwnWrite: TypeAlias = Store | cmd.Delete
+
+
+class KeyWrites:
+    """A transaction's writes to one key, in order. `value` is the key's encoded value after these writes, or None if
+    the key has been removed.
+
+    `moved` is True if the transaction removed the key and then stored it again, which moves the key to the end of the
+    dict.
+    """
+
+    __slots__ = ("moved", "operations", "value")
+
+    def __init__(self, value: bytes | None, operation: OwnWrite) -> None:
+        self.value = value
+        self.operations = [operation]
+        self.moved = False
+
+
+class OwnListing(dict[Any, Any]):
+    """The content of the dict or of a sub-dict, including a transaction's own writes. It maps each key, without the
+    prefix and in the dict's order, to an object whose `value` is the encoded value."""
+
+    may_have_records = True
+    """False if it is known to have no record of a schedule, which a view with a type would leave out."""
+
+    def put(self, prefix: str, full_key: Any, own: KeyWrites) -> None:
+        """Apply the writes to a key. `prefix` is that of this listing."""
+        key = full_key.removeprefix(prefix) if prefix else full_key  # without a prefix, it need not be a str
+        if own.value is None or own.moved:
+            self.pop(key, None)
+        if own.value is not None:
+            self[key] = own
+        if type(key) is str and FOLDER in key:
+            self.may_have_records = True
+
+
+class OwnWrites(dict[Hashable, KeyWrites]):
+    """The writes of one transaction, by full key, which its own reads see. New keys are in insertion order.
+
+    The sorted keys, the listings and the count are computed when they are first needed, and then kept up to date.
+    """
+
+    _sorted: SortedDict[str, int] | None = None  # the str keys, each with a number that gives their insertion order
+    _last_number = 0
+    _listings: ByPrefix[OwnListing] | None = None
+    _growth = 0  # by how many keys the writes make the dict grow, except for those in `_maybe_new`
+    _maybe_new: list[Hashable] | None = None  # the keys that were first stored since the last count
+
+    def store(self, key: Hashable, operation: Store, data: bytes) -> None:
+        """Add an operation that changes the value of a key. `data` is the resulting encoded value."""
+        key_writes = self.get(key)
+        if key_writes is None:
+            self._add(key, KeyWrites(data, operation))
+            if self._maybe_new is not None:
+                self._maybe_new.append(key)
+            return
+        if key_writes.value is None:  # the key was removed, so it is now inserted at the end
+            del self[key]
+            key_writes.moved = True
+            key_writes.value = data
+            self._growth += 1
+            self._add(key, key_writes)
+        elif not isinstance(operation, cmd.Increment | cmd.Rewrite):
+            # This write replaces the earlier ones, but keeps the original key object, as `dict` does.
+            first_store = 1 if key_writes.moved else 0  # the removal that moves the key must stay
+            operation = _with_key_of(key_writes.operations[first_store], operation)
+            del key_writes.operations[first_store:]
+        key_writes.operations.append(operation)
+        key_writes.value = data
+
+    def delete(self, key: Hashable, operation: cmd.Delete) -> None:
+        """Add the removal of a key that exists."""
+        self._growth -= 1
+        self._add(key, KeyWrites(None, operation))
+
+    def _add(self, key: Any, own: KeyWrites) -> None:
+        self[key] = own
+        if self._sorted is not None:
+            self._sort_in(self._sorted, key)
+        if self._listings is not None:
+            for prefix in self._listings.prefixes_of(key):
+                self._listings[prefix].put(prefix, key, own)
+
+    def _sorted_keys(self) -> SortedDict[str, int]:
+        if self._sorted is None:
+            keys: SortedDict[str, int] = SortedDict()
+            for key in self:
+                self._sort_in(keys, key)
+            self._sorted = keys
+        return self._sorted
+
+    def _sort_in(self, keys: SortedDict[str, int], key: Hashable) -> None:
+        """Add a str key to the sorted keys, with the next number. Those under a prefix can then be found without a
+        search of all keys, and be put back into insertion order."""
+        if isinstance(key, str):
+            self._last_number += 1
+            keys[str.__str__(key)] = self._last_number
+
+    def page(self, keys: KeyRange, limit: int | None, reverse: bool) -> dict[str, KeyWrites]:
+        """Return the writes in a range, in the order of their keys, up to the `limit`th that stores a value."""
+        page: dict[str, KeyWrites] = {}
+        stored_count = 0
+        for key in self._sorted_keys().irange(*keys.bounds(), (True, False), reverse):
+            if stored_count == limit:
+                break
+            page[key] = self[key]
+            if self[key].value is not None:
+                stored_count += 1
+        return page
+
+    def count(self, reads: ReadSet) -> int:
+        """Return the number of keys in the whole dict after these writes."""
+        if self._maybe_new is None:
+            self._maybe_new = [*self]
+            self._growth = -sum(own.value is None for own in self.values())
+        count, new_count = reads.count(self._maybe_new)
+        self._maybe_new = []
+        self._growth += new_count
+        return count + self._growth
+
+    def listing(self, keyspace: Keyspace, base: Mapping[Hashable, Item]) -> OwnListing:
+        """Return the content of a keyspace with these writes applied. Later writes keep it up to date. `base` is the
+        content before any write, by full key."""
+        prefix = keyspace.prefix
+        if self._listings is None:
+            self._listings = ByPrefix()
+        if prefix in self._listings:
+            return self._listings[prefix]
+        written_keys = self._keys_under(prefix)
+        listing = OwnListing(keyspace.own_part(base).items())
+        for key in written_keys:
+            listing.put(prefix, key, self[key])
+        return self._listings.add(prefix, listing)
+
+    def _keys_under(self, prefix: str) -> Iterable[Hashable]:
+        """Return the written keys that begin with a prefix, in insertion order."""
+        if not prefix or not self:
+            return self.keys()  # this needs no sorting
+        keys = self.page(KeyRange(prefix), limit=None, reverse=False)
+        insertion_numbers = self._sorted_keys()
+        return sorted(keys, key=insertion_numbers.__getitem__)
+
+
+def _with_key_of(earlier: OwnWrite, operation: cmd.Put | cmd.Expiring) -> cmd.Put | cmd.Expiring:
+    """Return a copy of `operation` that uses the encoded key of `earlier`."""
+    key = earlier.operation.key if isinstance(earlier, cmd.Expiring) else earlier.key
+    if isinstance(operation, cmd.Expiring):
+        return cmd.Expiring(cmd.Put(key, operation.operation.value), operation.ttl_ms, operation.lease)
+    return cmd.Put(key, operation.value)
+
+
+MEASURE_EVERY = 32 * 1024 * 1024
+"""After how many bytes of writes an unfinished transaction is measured, so that it cannot use up the memory. Until
+its body ends, it may also exceed its limit by this much, because the body can still replace or remove its writes."""
+
+WRITE_BYTES = 200
+"""Roughly the memory that a write takes, without its value."""
+
+
+class TransactionState:
+    """What one run of a transaction's body has read and written, and whether it has ended. All views of the transaction
+    share it, so it works with full keys and without a type."""
+
+    _unmeasured_bytes = 0
+
+    def __init__(
+        self,
+        copy: DictCopy,
+        keyspace: Keyspace,
+        codec: ValueCodec,
+        writeback: bool | None = False,
+        assignments: Assignments | None = None,
+    ) -> None:
+        """Raises the error that stopped the node, if it has stopped."""
+        self.copy = copy
+        self.prefix = keyspace.prefix
+        """The prefix of the sub-dict on which the transaction has begun, or an empty string."""
+        self.keyspace = keyspace.whole
+        self.codec = codec if codec.converter is None else codec.for_view(self.keyspace, Typing(Any))
+        is_full = copy.prefixes is None
+        self.reads = ReadSet(self.keyspace, copy.history) if is_full else RemoteReadSet(copy, self.keyspace)
+        self.outside_reads = OutsideReads(self.reads)
+        self.writes = OwnWrites()
+        self.values = tracker_for(writeback, self.writes, assignments)
+        """Keeps track of the mutable values that the body has read, or is None."""
+        self.jobs: list[cmd.FinishJob] = []
+        """The jobs that the commit removes from their queues."""
+        self.entries: list[cmd.Append | cmd.PutJob] = []
+        """The jobs and stream entries that the commit adds."""
+        self.afterwards: list[Callable[[], object]] = []
+        """The functions to call when the transaction has committed or failed."""
+        self.cleared = False
+        """Whether `clear` was called. If it found the dict empty, the commit checks that the dict is still empty."""
+        self.over = False
+        self.revision: int | None = None
+        if copy.failure is not None:
+            raise_copy(copy.failure)
+
+    @property
+    def has_read(self) -> bool:
+        """Whether the body has read anything, through the transaction or through the dict."""
+        return self.reads.has_read or bool(self.outside_reads)
+
+    @property
+    def has_writes(self) -> bool:
+        """Whether there is anything to commit."""
+        return bool(self.writes or self.jobs or self.entries or self.cleared)
+
+    def written(self) -> list[Hashable]:
+        """Return the keys that the commit writes. The prefix of a queue or stream stands for its new entries."""
+        return [*self.writes, *(decode_key(job.key) for job in self.jobs), *(each.prefix for each in self.entries)]
+
+    def check_open(self) -> None:
+        """Raise `ReplidictError` if the transaction has ended."""
+        if self.over:
+            raise ReplidictError("this transaction has ended: use the dict itself, or begin another one")
+
+    def enqueue(self, entry: cmd.Append | cmd.PutJob, value: object) -> None:
+        """Have the commit add a job or a stream entry, which was encoded from this value."""
+        self.entries.append(entry)
+        self.note_growth(entry.value)
+        if self.values is not None:
+            self.values.enqueued(value)
+
+    def note_growth(self, value: bytes) -> None:
+        """Note that the body has added a write. Raises `EncodingError` if the transaction has become far too large."""
+        self._unmeasured_bytes += len(value) + WRITE_BYTES
+        if self._unmeasured_bytes <= MEASURE_EVERY:
+            return
+        self._unmeasured_bytes = 0
+        commit = self.command()
+        memory_bytes = sum(WRITE_BYTES + sum(map(len, write.stored_values())) for write in commit.writes)
+        options = self.keyspace.options
+        if memory_bytes > options.max_command_bytes + options.max_value_bytes + MEASURE_EVERY:
+            commit.operation()  # raises `TooLarge`
+
+    def finish_body(self) -> None:
+        """Store the values that the body has changed in place, or object to them. Call this when it has returned."""
+        if self.values is not None:
+            self.values.finish(self.has_writes)
+
+    def finish_function(self, result: object) -> None:
+        """Like `finish_body`, for the function of `transact`, which has returned `result`."""
+        if self.values is not None:
+            self.values.returned(result)
+        self.finish_body()
+
+    def end(self) -> None:
+        """Record that the transaction has committed or failed."""
+        self.over = True
+        self.values = None  # breaks a reference cycle
+        if (stale_reads := self.copy.stale_reads) is not None:
+            for encoded, revision in self.reads.checks:
+                stale_reads.note_key(canonical_key(encoded), revision)
+        while self.afterwards:
+            self.afterwards.pop()()
+
+    def command(self) -> Commit:
+        """Return the command that commits the transaction."""
+        commit = Commit(self.keyspace, self.codec)
+        commit.checks = self.reads.checks
+        commit.whole = self.reads.revision if self.reads.whole else None
+        if self.reads.ranges:
+            commit.ranges = [(keys, *seen) for keys, seen in self.reads.ranges.items()]
+            commit.read_at = self.reads.revision
+        if outside := self.outside_reads:
+            commit.checks += outside.checks
+            commit.ranges += outside.ranges
+            commit.read_at = 0
+            commit.whole = min((each for each in (commit.whole, outside.whole) if each is not None), default=None)
+        expiries = self.reads.expiries
+        if expiries and self.copy.feature_level.current >= cmd.TransactWithExpiries.level:
+            commit.expiries = [*expiries]
+            # A key that was read as part of a listing has no check of its own yet.
+            checks_of_expiries = [(key, revision) for (key, _, _), revision in expiries.items()]
+            commit.checks = [*dict.fromkeys(commit.checks + checks_of_expiries)]
+        commit.writes = [*self.jobs, *(operation for own in self.writes.values() for operation in own.operations)]
+        commit.writes += map(cmd.Enqueue, self.entries)
+        return commit
+
+    def check_outside_reads(self, waiter: Waiter, seconds: float) -> Steps[None]:
+        """Find out whether the body has read anything stale through the dict, if no commit is going to check that."""
+        if self.outside_reads and self.reads.changed is None:
+            self.reads.changed = yield from self.command().conflicts(waiter, seconds)
+
+    def pass_reads_to(self, outer: BodyState) -> None:
+        """Make the transaction in whose body this one has run depend on what this one has read."""
+        commit = self.command()
+        for key in [*self.reads.keys]:
+            outer.outside_reads.add_key(key, self.reads.find(key))
+        outer.outside_reads.checks |= self.outside_reads.checks
+        outer.outside_reads.ranges |= dict.fromkeys(commit.ranges)
+        outer.reads.expiries |= self.reads.expiries
+        if commit.whole is not None:
+            outer.outside_reads.add_whole(commit.whole)
+
+    def _blind_writes(self) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield the encoded keys and values that are written whatever the keys hold, because they were not read."""
+        read_outside = {encoded for encoded, _ in self.outside_reads.checks}
+        for key, own in self.writes.items():
+            if not self.reads.depends_on(key) and (encoded := self.reads.encoded(key)) not in read_outside:
+                yield encoded, own.value
+
+    def commit(
+        self,
+        waiter: Waiter,
+        seconds: float,
+        fence: tuple[str, int] | None,
+        before_send: Callable[[TransactionState], object] = lambda state: None,
+    ) -> Steps[None]:
+        """Commit the transaction after its body has ended. `before_send` is called just before the command is sent.
+        Raises `TransactionConflict` if something that was read has changed, or any error of `Commit.send`."""
+        self.over = True
+        reads = self.reads
+        has_writes = self.has_writes
+        outer = calling_transaction(self.copy)
+        try:
+            if has_writes and outer is not None:
+                raise bypass_error("the commit of another transaction", "Pass t to the code that has begun that one")
+            if not has_writes:
+                yield from self.check_outside_reads(waiter, seconds)
+            # A conflict that this process can already see needs no round trip to the leader.
+            if reads.changed is not None or (has_writes and reads.stale()):
+                raise conflict(reads.changed or [])
+            if has_writes:
+                seconds = yield from check_values(waiter, self.keyspace, self._blind_writes(), seconds)
+                is_queue = {each.prefix: isinstance(each, cmd.PutJob) for each in self.entries}
+                for prefix in is_queue:  # create the queues and streams that don't exist yet
+                    yield from ensure_stream_or_queue(waiter, prefix, is_queue[prefix], seconds)
+                before_send(self)
+                self.revision = yield from self.command().send(waiter, seconds, fence)
+            else:
+                self.revision = reads.revision
+                if outer is not None:
+                    self.pass_reads_to(outer)
+        finally:
+            self.end()
