@@ -308,7 +308,7 @@ def test_an_absent_key_that_comes_and_goes_during_a_read_is_noticed(monkeypatch,
         mock.patch.dict(machine.items),
         pytest.raises(Changed),
     ):
-        reads._read(read)
+        reads._read_in_same_state(read)
 
 
 def test_a_scan_of_all_keys_that_shows_an_unfinished_entry_must_fit_the_earlier_reads(replidict_dict):
