@@ -17,7 +17,7 @@ import pytest
 from replidict import EncodingError, LockLost, NotCommitted, ReplicatedDict, TransactionConflict
 from replidict.aio.async_dict import commit
 from replidict.api.core import DictCore
-from replidict.api.transaction import Commit
+from replidict.api.transaction_commit import Commit
 from tests.support import clusters
 from tests.support.clusters import MAIN_KINDS, QUICK, Dict, opener_for
 from tests.support.internals import copy_of, runner_of

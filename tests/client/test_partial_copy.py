@@ -21,7 +21,7 @@ from replidict import (
     StorageError,
     TransactionConflict,
 )
-from replidict.api.transact import Attempts
+from replidict.api.transaction_attempts import Attempts
 from replidict.calls import answers
 from replidict.client.network_link import NetworkLink
 from replidict.client.partial_copy import PartialCopy

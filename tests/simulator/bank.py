@@ -13,7 +13,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from replidict.api.transaction import Transaction, TransactionState
+from replidict.api.transaction import Transaction
+from replidict.api.transaction_state import TransactionState
 from replidict.calls.keyspace import Keyspace
 from replidict.calls.value_codec import ValueCodec
 from replidict.fsm import commands as cmd

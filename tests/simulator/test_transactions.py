@@ -9,7 +9,8 @@ from unittest import mock
 
 import pytest
 
-from replidict.api.transaction import Commit, TransactionState
+from replidict.api.transaction_commit import Commit
+from replidict.api.transaction_state import TransactionState
 from replidict.fsm import transactions
 from replidict.fsm.key_map import KeyMap
 from replidict.fsm.values.equality import canonical_key
