@@ -38,7 +38,7 @@ from replidict.fsm import commands as cmd
 from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy.interfaces import Consensus
-from replidict.local_copy.proposals import Proposals, Write, refusal_in, result_of
+from replidict.local_copy.proposals import Proposals, Write, popping, refusal_in, result_of
 from replidict.local_copy.proposals import do_nothing as do_nothing
 from replidict.options import CLOCK_DRIFT
 from replidict.runtime.logging_thread import Logger
@@ -183,10 +183,10 @@ class HeldLeases:
         return lease is not None and lease.is_of_registration
 
     def ask(
-        self, ttl: float, done: Callable[[], object] = do_nothing, users: Users | None = None
+        self, ttl: float, done: Callable[[], object] = do_nothing, users: Users | None = None, *, later: bool = False
     ) -> tuple[HeldLease, Write]:
         """Request a lease of `ttl` seconds. `users` defaults to one user with a no-op callback. `done` is called when
-        the request has been answered.
+        the request has been answered. With `later`, the request is sent together with the next write.
 
         If the node has stopped, raises the error that stopped it.
         """
@@ -204,13 +204,14 @@ class HeldLeases:
         try:
             if self._closing:  # check after registering: `end_all` sets this before it looks for leases
                 raise ClosedError("this ReplicatedDict is being closed: it can't take any more leases or locks")
-            self._proposals.submit(write, is_call=False)
+            self._proposals.submit(write, is_call=False, later=later)
         except BaseException:
             self._held.pop(lease.id, None)
             raise
         return lease, write
 
     def _on_grant_answered(self, lease: HeldLease, write: Write) -> None:
+        """Begin to count the ttl of a lease that was granted, or mark it as lost if its request has failed."""
         lease.open_write = None
         if write.result is True:
             self.acknowledged(lease, write.taken_at)
@@ -230,14 +231,14 @@ class HeldLeases:
 
         If the lease is lost before the lock is released, `on_lost` is called once with the reason, perhaps even during
         this call. The lease may not have been granted yet when this method returns, but the request for it is queued
-        ahead of all later writes.
+        ahead of all later writes. It is sent with the next one, so that it needs no commit of its own.
         """
         lease = self._shared.get(ttl)
         if lease is not None and self._may_reuse(lease):
             is_added = self._add_user(lease, request_number, on_lost)
             if is_added:
                 return lease
-        lease, _ = self.ask(ttl, users={request_number: on_lost})
+        lease, _ = self.ask(ttl, users={request_number: on_lost}, later=True)
         self._shared[ttl] = lease
         return lease
 
@@ -283,18 +284,15 @@ class HeldLeases:
         if self._shared.get(lease.ttl) is lease:
             self._shared.pop(lease.ttl, None)
         # Pop the callbacks one by one, so that each is called once, even if other threads add or remove some.
-        while True:
-            try:
-                _, on_lost = lease.users.popitem()
-            except KeyError:
-                return True
+        for _, on_lost in popping(lease.users.popitem):
             on_lost(why)
+        return True
 
     def check(self, lease: HeldLease) -> None:
         """Raise `LeaseLost` if the lease may have ended."""
         if self.expire_if_overdue(lease) or lease.why:
             # `lease.why` is empty if another thread is still marking the lease as lost.
-            why = lease.why or _loss_reason(lease, self._not_renewed(lease))
+            why = lease.why or _loss_reason(lease, self._why_not_renewed(lease))
             raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {why}")
 
     def revoke_if_lost(self, lease: HeldLease) -> None:
@@ -309,10 +307,10 @@ class HeldLeases:
         is_already_lost = bool(lease.why)  # a loss sets `why` first, and then `lost`
         if is_already_lost or not lease.granted or self._consensus.clock() < lease.until:
             return False
-        self.expire(lease, self._not_renewed(lease))
+        self.expire(lease, self._why_not_renewed(lease))
         return True
 
-    def _not_renewed(self, lease: HeldLease) -> str:
+    def _why_not_renewed(self, lease: HeldLease) -> str:
         """Return the reason for a lease that has run out. It mentions the GIL if that may be the cause."""
         why = "no renewal was acknowledged in time"
         wait = self._gil_wait()
@@ -418,7 +416,7 @@ class HeldLeases:
         """Extend a lease whose request or renewal was applied. `sent` is the time at which this process sent it."""
         lease.count_from(max(lease.counts_from, sent))  # do this first: `end_overdue` may run in another thread
         lease.granted = True
-        self._recheck(lease.id)  # if the answer is late, the lease may already have ended
+        self._expire_if_ended(lease.id)  # if the answer is late, the lease may already have ended
         self.due = min(self.due, lease.renewal)
         lease.on_acknowledged()
 
@@ -490,11 +488,11 @@ class HeldLeases:
         """Check the leases whose rows have changed. `names` are the names of all changed rows."""
         leases = [int(name.removeprefix("lease:")) for name in names if name.startswith("lease:")]
         for number in with_keep_alive(leases):
-            self._recheck(number)
+            self._expire_if_ended(number)
         if leases and self._dead_ranges:
-            self._end_dead(leases)
+            self._end_orphans(leases)
 
-    def _recheck(self, number: int) -> None:
+    def _expire_if_ended(self, number: int) -> None:
         lease = self._held.get(number)
         if lease is not None and lease.granted and not self._machine.coordination.clock.is_open(number):
             self.expire(lease, "according to the log, it has expired or was released", revoke=False)
@@ -502,16 +500,16 @@ class HeldLeases:
     def recheck_all(self) -> None:
         """Recheck all leases after a snapshot has been installed."""
         for number in list(self._held):
-            self._recheck(number)
-        self._end_dead(self._machine.coordination.leases.open)
+            self._expire_if_ended(number)
+        self._end_orphans(self._machine.coordination.leases.open)
 
     def end_leases_of(self, dead: list[range]) -> None:
         """End the leases with ids in these ranges, including those that later log entries open. They belong to this
         node's previous processes."""
         self._dead_ranges = dead
-        self._end_dead(self._machine.coordination.leases.open)
+        self._end_orphans(self._machine.coordination.leases.open)
 
-    def _end_dead(self, leases: Iterable[int]) -> None:
+    def _end_orphans(self, leases: Iterable[int]) -> None:
         """End those of these leases that belong to a dead process, are still open, and are not being ended yet."""
         orphans = sorted(
             lease

@@ -18,7 +18,9 @@ from typing import Any, Self
 from replidict.api.bodies import OUTSIDE_THE_BODY, OpenBody, bypass_error, calling_transaction, is_in_body, running_body
 from replidict.api.core import DictCore
 from replidict.api.edit import is_in_edit
-from replidict.api.transaction import Transaction, TransactionState, conflict, named
+from replidict.api.transaction import Transaction
+from replidict.api.transaction_commit import conflict, named
+from replidict.api.transaction_state import TransactionState
 from replidict.calls.caller_warnings import warn_caller
 from replidict.calls.keyspace import Keyspace
 from replidict.calls.read_set import Changed
@@ -115,9 +117,10 @@ class Body:
         return self
 
     def _notice_write(self, copy: DictCopy, prepared: Prepared) -> None:
-        """Called for each write through a dict that is made in the body's context. Raises `RuntimeError` if the body
-        itself makes it. Locks, leases and taking a job change no keys, so those are ignored."""
-        if prepared is not NOTHING and _is_write(prepared.operation) and (caller := calling_transaction(copy)):
+        """Check a write that goes through a dict while the body runs. Raises `RuntimeError` if the body itself makes
+        it. Otherwise, adds the keys that the body has read, and that this write changes, to `self_conflicts`."""
+        is_write = prepared is not NOTHING and any(part.traits.is_write for part in cmd.parts_of(prepared.operation))
+        if is_write and (caller := calling_transaction(copy)):
             raise _bypass_error(prepared.operation, caller.prefix)
         if self._outer_notice is not None:
             self._outer_notice(copy, prepared)
@@ -229,10 +232,6 @@ class Body:
         return is_due_to_stale_data
 
 
-def _is_write(operation: cmd.Operation) -> bool:
-    return any(part.traits.is_write for part in cmd.parts_of(operation))
-
-
 def _bypass_error(operation: cmd.Operation, own_prefix: str) -> RuntimeError:
     """Return the error for a write that a body makes through the dict. `own_prefix` is that of its `t`."""
     writes, prefixes = _parts_of(operation)
@@ -288,7 +287,7 @@ class Attempts:
     _conflict: Sequence[Hashable] = ()  # the keys of the previous attempt's conflict
 
     def __init__(self, waiter: Waiter, seconds: float, max_attempts: int | None) -> None:
-        """`waiter` must run `again`, and nothing else."""
+        """`seconds` is the timeout of all attempts together. `waiter` must run `again`, and nothing else."""
         if max_attempts is not None and (
             isinstance(max_attempts, bool) or not isinstance(max_attempts, int) or max_attempts < 1
         ):
