@@ -15,8 +15,8 @@ from replidict.messages.peer_messages import AppendEntries, Message, RequestVote
 from replidict.options import Options
 from replidict.raft import install_snapshot
 from replidict.storage.state import state_table
-from replidict.testing.simulator.machine import Machine, World
 from tests.simulator.all_faults import AllFaults
+from tests.simulator.machines import Machine, World
 
 CHANCE = 0.2
 """The probability that a message of an event draws a fault."""

@@ -15,10 +15,11 @@ from typing import Any
 from typing_extensions import override
 
 from replidict.storage import snapshot
-from replidict.testing.simulator.machine import Machine, SimulatedNode, World, nothing
+from replidict.testing.simulator.machine import SimulatedNode, nothing
 from replidict.testing.simulator.simulate import Nemesis
 from tests.simulator.clones import ShortLivedClone
 from tests.simulator.disk import POINTS, Fault, disk_of
+from tests.simulator.machines import Machine, World
 
 KINDS = (
     "crash", "power loss", "crash of the leader", "crash of all", "crash at a statement", "I/O error",
@@ -94,7 +95,12 @@ class AllFaults(Nemesis):
     def _start(self, machine: Machine) -> None:
         if machine.node is None:
             disk_of(machine).full = False
-        super()._start(machine)
+        if not (machine.removed or machine.diskless):
+            super()._start(machine)
+
+    @override
+    def _machine(self) -> Machine:
+        return self._rng.choice([m for m in self._cluster.machines.values() if not m.removed])
 
     def _close(self, machine: Machine) -> bool:
         """Close a node cleanly, and start it again later, perhaps after a reboot."""

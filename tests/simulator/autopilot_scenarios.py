@@ -14,8 +14,9 @@ from replidict.raft.configurations import MemberSet
 from replidict.runtime.threads import Call
 from replidict.storage.directory import InitialState
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import CLUSTER_ID, Machine, SimulatedNode
+from replidict.testing.simulator.machine import CLUSTER_ID, SimulatedNode
 from tests.simulator.checked_cluster import Cluster
+from tests.simulator.machines import Machine
 from tests.simulator.member_scenarios import complete_change, request_change
 from tests.simulator.scenarios import leader, put, until, wait_for_leader, without_handovers
 

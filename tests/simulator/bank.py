@@ -22,11 +22,11 @@ from replidict.fsm.values.codec import DEFAULT_CODEC, decode
 from replidict.local_copy.proposals import Write
 from replidict.options import Options
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from tests.simulator.all_faults import AllFaults
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clients import History
 from tests.simulator.healing import compare, heal
+from tests.simulator.machines import Machine
 from tests.simulator.operators import Operator
 from tests.simulator.run_under_faults import new_cluster
 from tests.support.history import Operation

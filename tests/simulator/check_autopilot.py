@@ -23,7 +23,7 @@ from replidict.messages.peer_messages import Entry
 from replidict.raft.configurations import MemberSet
 from replidict.raft.discovery.votes import STABLE_MAX
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
+from tests.simulator.machines import Machine
 
 if TYPE_CHECKING:
     from tests.simulator.checked_cluster import Cluster

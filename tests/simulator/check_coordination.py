@@ -22,8 +22,8 @@ from replidict.local_copy.locks import LockRequest, RequestState
 from replidict.testing.simulator.loop import Violation
 
 if TYPE_CHECKING:
-    from replidict.testing.simulator.machine import Machine
     from tests.simulator.checked_cluster import Cluster
+    from tests.simulator.machines import Machine
 
 DRIFT = 1.1
 """The maximum rate of a clock."""

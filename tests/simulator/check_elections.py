@@ -10,10 +10,10 @@ from replidict.testing.simulator.loop import Violation
 from tests.simulator.disk import disk_of
 
 if TYPE_CHECKING:
-    from replidict.testing.simulator.machine import Machine
     from tests.simulator.check_logs import LogChecks
     from tests.simulator.check_members import MemberChecks
     from tests.simulator.checked_cluster import Cluster
+    from tests.simulator.machines import Machine
 
 
 class ElectionChecks:

@@ -15,9 +15,9 @@ from replidict.storage.archive.sources import Contents
 from replidict.testing.simulator.loop import Violation
 
 if TYPE_CHECKING:
-    from replidict.testing.simulator.machine import Machine
     from tests.simulator.check_states import StateChecks
     from tests.simulator.checked_cluster import Cluster
+    from tests.simulator.machines import Machine
 
 CATCHING_UP = 5.0
 """How long a node may take to close a gap in its history with a snapshot, in seconds."""

@@ -12,8 +12,8 @@ from replidict.version import OLDEST
 from tests.simulator.disk import Row, Write, disk_of
 
 if TYPE_CHECKING:
-    from replidict.testing.simulator.machine import Machine
     from tests.simulator.checked_cluster import Cluster
+    from tests.simulator.machines import Machine
 
 
 def needed(command: bytes) -> int:

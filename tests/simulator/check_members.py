@@ -18,7 +18,7 @@ from replidict.testing.simulator.loop import Violation
 from tests.simulator.disk import CheckedDisk, Shadow
 
 if TYPE_CHECKING:
-    from replidict.testing.simulator.machine import Machine
+    from tests.simulator.machines import Machine
 
 
 class MemberChecks:

@@ -17,10 +17,10 @@ from replidict.local_copy.dict_copy import LEADER_WAIT
 from replidict.testing.simulator.loop import Violation
 
 if TYPE_CHECKING:
-    from replidict.testing.simulator.machine import Machine
     from tests.simulator.check_logs import LogChecks
     from tests.simulator.check_watches import WatchChecks
     from tests.simulator.checked_cluster import Cluster
+    from tests.simulator.machines import Machine
 
 _encode = msgspec.msgpack.Encoder().encode
 

@@ -17,7 +17,7 @@ from replidict.local_copy.watch_history import Interest
 from replidict.testing.simulator.loop import Violation
 
 if TYPE_CHECKING:
-    from replidict.testing.simulator.machine import Machine
+    from tests.simulator.machines import Machine
 
 LEASED = encode("leased")
 """The value of the keys that are attached to a lease."""

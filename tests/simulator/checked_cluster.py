@@ -9,9 +9,9 @@ from typing_extensions import override
 
 from replidict.options import Options
 from replidict.storage.directory import InitialState
-from replidict.testing.simulator.machine import Disk, Machine, World
 from tests.simulator.disk import CheckedDisk
 from tests.simulator.invariants import Checker
+from tests.simulator.machines import Machine, World
 
 
 class Cluster(World):
@@ -29,7 +29,7 @@ class Cluster(World):
         return self.checker
 
     @override
-    def new_disk(self, machine: Machine, beginning: InitialState) -> Disk:
+    def new_disk(self, machine: Machine, beginning: InitialState) -> CheckedDisk:
         disk = CheckedDisk(machine.address, beginning, partial(self.checker.committed, machine))
         self.checker.members.new_disk(disk)
         return disk

@@ -27,9 +27,9 @@ from replidict.fsm.values.equality import canonical_key_of, key_at
 from replidict.local_copy.proposals import Write
 from replidict.local_copy.reads import Read
 from replidict.testing.simulator.loop import Timer, Violation
-from replidict.testing.simulator.machine import Machine
 from tests.simulator.check_states import marker_of
 from tests.simulator.checked_cluster import cluster_of
+from tests.simulator.machines import Machine
 from tests.support.history import Operation
 
 SINGLE = {"put": 6, "add": 2, "cas": 4, "pop": 2, "delete": 2, "setdefault": 2, "replace": 1, "poison": 0.2, "get": 8}

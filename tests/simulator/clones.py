@@ -14,8 +14,8 @@ from typing_extensions import override
 
 from replidict.errors import ReplidictError
 from replidict.storage.directory import DIVERGED
-from replidict.testing.simulator.machine import Disk, Machine, Observer
 from replidict.testing.simulator.network import Event
+from tests.simulator.machines import CountingDisk, Machine, Observer
 
 
 class Clone(Machine):
@@ -27,7 +27,7 @@ class Clone(Machine):
         world.observer = Observer()
         world.counters = dict(world.counters)
         world.directory = Path(tempfile.mkdtemp(dir=world.directory))
-        world.new_disk = lambda machine, beginning: Disk(machine.address, beginning)
+        world.new_disk = lambda machine, beginning: CountingDisk(machine.address, beginning)
         super().__init__(world, original.address, world.founding([original.address]))
         original.disk._anchor.backup(self.disk._anchor)
         self.disk.node_id = original.disk.node_id

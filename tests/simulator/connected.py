@@ -35,8 +35,8 @@ from replidict.node.admin import ClusterAdmin
 from replidict.node.serving.connected_processes import ConnectedProcesses
 from replidict.options import FRAME_MAX, Options
 from replidict.testing.simulator.loop import Timer, Violation
-from replidict.testing.simulator.machine import Machine, World
 from replidict.transport.framing import WireError
+from tests.simulator.machines import Machine, World
 from tests.simulator.scenarios import until
 
 DELAY = 0.0002, 0.01

@@ -37,12 +37,12 @@ from replidict.local_copy.reads import QueryRead, Read
 from replidict.local_copy.watch_history import Interest
 from replidict.messages.queries import NOTHING_BUT_ORDER, Find, Pairs, pack_text
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster, cluster_of
 from tests.simulator.clients import Call, Client, History, Workload
 from tests.simulator.connected import ConnectedProcess, Listeners, both_ways
 from tests.simulator.coordinators import MORTAL, TTLS, Coordinator
 from tests.simulator.healing import HEALING
+from tests.simulator.machines import Machine
 from tests.simulator.scenarios import until
 
 COPIES: dict[str, tuple[str, ...] | None] = {"full": None, "partial": ("a", "ttl"), "none": ()}

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from replidict.testing.simulator.network import SILENCE_TIMEOUT
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clones import Clone
+from tests.simulator.machines import Machine
 from tests.simulator.scenarios import leader, put, until, wait_for_leader
 
 

@@ -10,8 +10,8 @@ from replidict.local_copy.locks import LockRequest, LockSpec, RequestState
 from replidict.local_copy.proposals import Write
 from replidict.messages.peer_messages import Propose
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster, cluster_of
+from tests.simulator.machines import Machine
 from tests.simulator.scenarios import _around, leader, until, wait_for_leader
 
 

@@ -22,10 +22,10 @@ from replidict.local_copy.leases import HeldLease, milliseconds
 from replidict.local_copy.locks import LockRequest, LockSpec, RequestState
 from replidict.local_copy.proposals import Write
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from tests.simulator.check_coordination import CoordinationChecks
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.healing import members
+from tests.simulator.machines import Machine
 
 TTLS = (1.0, 3.0, 6.0)
 NAMES = (("lock", 0), ("shared", 0), ("pool", 2))

@@ -13,8 +13,9 @@ from replidict.node.repair.files import DAMAGED, MEMBER
 from replidict.node.repair.steps import Repair, RepairRefusedError
 from replidict.storage.directory import FILE_NAME, JOINING, InitialState
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Crash, Machine, SimulatedNode
+from replidict.testing.simulator.machine import SimulatedNode
 from tests.simulator.checked_cluster import Cluster
+from tests.simulator.machines import Crash, Machine
 from tests.simulator.scenarios import put, until, wait_for_leader
 
 FILE_CHANGES = "write_record", "write_atomically", "set_aside", "remove"

@@ -32,12 +32,12 @@ from replidict.options import Options
 from replidict.raft.discovery.founding import Ask
 from replidict.storage.directory import InitialState, without_cluster
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from tests.simulator.autopilot_scenarios import begin_closing
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.disk import POINTS, Fault, disk_of
 from tests.simulator.founding import BoxSite, Host, Site
 from tests.simulator.hosts import MachineHost
+from tests.simulator.machines import Machine
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import put
 

@@ -21,7 +21,7 @@ from typing_extensions import override
 from replidict.storage import schema
 from replidict.storage.directory import InitialState
 from replidict.storage.log import ENTRY_BITS, log_rows
-from replidict.testing.simulator.machine import Crash, Disk, Machine
+from tests.simulator.machines import CountingDisk, Crash, Machine
 
 Point = Literal["begin", "write", "commit", "committed"]
 POINTS: tuple[Point, ...] = ("begin", "write", "commit", "committed")
@@ -107,7 +107,7 @@ _ODD_VALUES = [
 ]
 
 
-class CheckedDisk(Disk):
+class CheckedDisk(CountingDisk):
     """A node's disk, with faults and a shadow."""
 
     def __init__(self, address: str, beginning: InitialState, on_commit: Callable[[list[Write]], None]) -> None:

@@ -18,8 +18,8 @@ from replidict.fsm.values.codec import encode
 from replidict.storage import schema
 from replidict.storage.directory import DIVERGED
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster
+from tests.simulator.machines import Machine
 from tests.simulator.scenarios import put, until, wait_for_leader
 
 WITHIN = 10.0

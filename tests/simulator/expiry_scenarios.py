@@ -10,9 +10,9 @@ from replidict.local_copy.proposals import Write
 from replidict.local_copy.reads import Read
 from replidict.storage import last_run
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from tests.simulator.check_watches import LEASED
 from tests.simulator.checked_cluster import Cluster, cluster_of
+from tests.simulator.machines import Machine
 from tests.simulator.scenarios import until, wait_for_leader
 
 OUTAGE = 100.0

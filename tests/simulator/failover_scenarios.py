@@ -6,8 +6,8 @@ from dataclasses import replace
 from itertools import permutations
 
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster
+from tests.simulator.machines import Machine
 from tests.simulator.scenarios import leader, until, wait_for_leader, without_handovers
 
 

@@ -31,7 +31,7 @@ from replidict.raft.discovery.founding import Ask, Join, Newcomer, Round
 from replidict.storage.directory import InitialState
 from replidict.storage.schema import Identity
 from replidict.testing.simulator.loop import Loop, Trace, Violation
-from replidict.testing.simulator.machine import Crash
+from tests.simulator.machines import Crash
 
 TIMEOUT = 2.0
 """How long a node waits for an answer, in simulated seconds."""

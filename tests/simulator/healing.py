@@ -17,11 +17,11 @@ from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import DEFAULT_CODEC, encode, encode_key
 from replidict.storage.store import Store
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from tests.simulator.check_states import state_digest
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clients import Call, Client, History, Workload
 from tests.simulator.disk import disk_of
+from tests.simulator.machines import Machine
 from tests.simulator.operators import Operator
 
 HEALING = 20.0

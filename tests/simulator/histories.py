@@ -40,9 +40,9 @@ from replidict.messages.peer_messages import AddMember, RemoveMember
 from replidict.options import Options
 from replidict.storage.directory import InitialState, without_cluster
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import World
 from tests.simulator.damaged_machine import compact
 from tests.simulator.hosts import PeerSite, Volume
+from tests.simulator.machines import World
 from tests.simulator.member_scenarios import request_change
 from tests.simulator.scenarios import put
 

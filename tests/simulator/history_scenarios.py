@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster
+from tests.simulator.machines import Machine
 from tests.simulator.scenarios import put, until, wait_for_leader
 
 

@@ -18,8 +18,9 @@ from replidict.node.cluster import discovery, peer_lists
 from replidict.raft.discovery.founding import Join
 from replidict.storage.directory import InitialState, without_cluster
 from replidict.storage.store import Store
-from replidict.testing.simulator.machine import Crash, Disk, Machine, World
+from replidict.testing.simulator.machine import Disk
 from tests.simulator.founding import Admitted, Host, Site
+from tests.simulator.machines import Crash, Machine, World
 
 
 class MachineHost(Host):

@@ -49,7 +49,7 @@ from replidict.messages.peer_messages import (
 )
 from replidict.storage import schema
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine, Observer, nothing
+from replidict.testing.simulator.machine import nothing
 from tests.simulator.check_autopilot import AutopilotChecks
 from tests.simulator.check_coordination import CoordinationChecks
 from tests.simulator.check_elections import ElectionChecks
@@ -60,6 +60,7 @@ from tests.simulator.check_members import MemberChecks
 from tests.simulator.check_states import StateChecks
 from tests.simulator.check_watches import WatchChecks
 from tests.simulator.disk import Write, disk_of
+from tests.simulator.machines import Machine, Observer
 
 if TYPE_CHECKING:
     from tests.simulator.checked_cluster import Cluster

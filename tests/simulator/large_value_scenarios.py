@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from replidict.storage import log
 from replidict.storage.state import large_values, state_table
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from tests.simulator import limits
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.disk import Fault, disk_of
+from tests.simulator.machines import Machine
 from tests.simulator.scenarios import _around, put, until, wait_for_leader
 
 

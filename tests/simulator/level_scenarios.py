@@ -9,11 +9,11 @@ from replidict.messages.peer_messages import AddMember, AppendEntries, LinksAre,
 from replidict.node.feature_level import PROGRAMS_WAIT
 from replidict.storage.schema import level_of
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from replidict.version import LEVEL, OLDEST, THIS
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import Listeners, SimulatedEnd
 from tests.simulator.disk import disk_of
+from tests.simulator.machines import Machine
 from tests.simulator.member_scenarios import request_change
 from tests.simulator.scenarios import until, wait_for_leader
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 
-from replidict.testing.simulator.machine import Crash, Machine
+from tests.simulator.machines import Crash, Machine
 
 LONG_EVERY = 25
 """An entry is long on all nodes if its index is a multiple of this."""

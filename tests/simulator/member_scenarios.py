@@ -16,9 +16,10 @@ from replidict.messages.peer_messages import (
     Verdict,
 )
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine, nothing
+from replidict.testing.simulator.machine import nothing
 from tests.simulator.all_faults import back_up
 from tests.simulator.checked_cluster import Cluster
+from tests.simulator.machines import Machine
 from tests.simulator.operators import Operator
 from tests.simulator.scenarios import leader, put, until, wait_for_leader, without_handovers
 

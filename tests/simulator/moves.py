@@ -26,11 +26,12 @@ from replidict.messages.peer_messages import AddMember
 from replidict.options import Options
 from replidict.storage.directory import InitialState
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import CLUSTER_ID, Machine
+from replidict.testing.simulator.machine import CLUSTER_ID
 from tests.simulator import autopilot_scenarios as autopilot
 from tests.simulator.address_scenarios import start
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clones import ShortLivedClone
+from tests.simulator.machines import Machine
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import leader, put
 

@@ -21,8 +21,9 @@ from replidict.messages.peer_messages import AddMember, Change, RemoveMember, Ve
 from replidict.raft.configurations import MemberSet
 from replidict.storage import schema
 from replidict.storage.directory import InitialState
-from replidict.testing.simulator.machine import CLUSTER_ID, Machine
+from replidict.testing.simulator.machine import CLUSTER_ID
 from tests.simulator.checked_cluster import Cluster
+from tests.simulator.machines import Machine
 
 MOST = 7
 """The maximum number of members."""

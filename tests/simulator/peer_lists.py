@@ -24,10 +24,10 @@ from replidict.local_copy.proposals import Write
 from replidict.options import Options
 from replidict.raft.configurations import MemberSet
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.disk import POINTS, Fault, disk_of
 from tests.simulator.hosts import PeerHost, PeerSite
+from tests.simulator.machines import Machine
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import leader, put
 

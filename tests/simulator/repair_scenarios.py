@@ -12,11 +12,11 @@ from replidict.node.repair.files import MEMBER, MemberFacts, read_record, write_
 from replidict.node.repair.steps import Repair
 from replidict.storage.directory import DIVERGED, FILE_NAME
 from replidict.storage.high_water_mark import HighWaterMark
-from replidict.testing.simulator.machine import Disk, Machine, Observer
 from tests.simulator.autopilot_scenarios import expect, join, links, members, wait, write
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clones import Clone
 from tests.simulator.damaged_machine import DamagedMachine, compact, start
+from tests.simulator.machines import CountingDisk, Machine, Observer
 from tests.simulator.member_scenarios import complete_change, request_change
 from tests.simulator.scenarios import put, until, wait_for_leader
 
@@ -45,7 +45,7 @@ def _drop_invariants(cluster: Cluster) -> None:
 
 def _wipe(cluster: Cluster, machine: Machine) -> None:
     machine.disk.destroy()
-    machine.disk = Disk(machine.address, cluster.founding(cluster.founders))
+    machine.disk = CountingDisk(machine.address, cluster.founding(cluster.founders))
 
 
 def an_interrupted_repair_continues(cluster: Cluster) -> None:
@@ -272,7 +272,7 @@ def a_newcomer_does_not_vouch_for_wiped_founders(cluster: Cluster) -> None:
     complete_change(cluster, AddMember(reader.address, voter=False, node_id=empty.node_id))
     listed = wait_for_leader(cluster).node.engine.state.members
     reader.disk.destroy()
-    reader.disk = Disk(reader.address, empty._replace(members=listed.stored()))
+    reader.disk = CountingDisk(reader.address, empty._replace(members=listed.stored()))
     to_founders = [link for link in links(cluster, reader) if away.address not in link]
     cluster.network.block(to_founders)
     # If the wiped founders met the data, they would stand aside.

@@ -20,10 +20,10 @@ from functools import partial
 
 from replidict.options import Options
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from tests.simulator.autopilot_scenarios import expect, links, members, wait
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.damaged_machine import DamagedMachine, compact, start
+from tests.simulator.machines import Machine
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import leader, put, until
 

@@ -15,7 +15,6 @@ from unittest import mock
 
 from replidict.options import Options
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from replidict.testing.simulator.simulate import _quiet
 from tests.simulator import limits, mutants
 from tests.simulator.aimed_faults import LIMITS, AimedFaults, with_frequent_snapshots
@@ -26,6 +25,7 @@ from tests.simulator.connected_users import ConnectedPrograms
 from tests.simulator.coordinators import Coordinator, nothing_is_left
 from tests.simulator.healing import compare, heal
 from tests.simulator.long_entries import LongEntries
+from tests.simulator.machines import Machine
 from tests.simulator.operators import Operator
 from tests.simulator.upgrades import Upgrades
 from tests.simulator.watchers import Watchers

@@ -12,9 +12,9 @@ from replidict.messages.peer_messages import AppendEntries, Message, SnapshotChu
 from replidict.storage import snapshot
 from replidict.storage.state import state_table
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import Machine
 from tests.simulator import limits
 from tests.simulator.checked_cluster import Cluster
+from tests.simulator.machines import Machine
 from tests.simulator.scenarios import _around, leader, put, until, wait_for_leader
 
 QUICK_COMPACTION = (state_table, "GATHER_ENTRIES", 2)

@@ -10,9 +10,9 @@ import pytest
 
 from replidict.options import Options
 from replidict.testing import simulate
-from replidict.testing.simulator.machine import Machine
 from replidict.testing.simulator.programs import Program
 from replidict.testing.simulator.simulate import DRIFT
+from tests.simulator.machines import Machine
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import put, until, wait_for_leader
 

@@ -12,9 +12,9 @@ from replidict import ClosedError, Options, ReplicatedDict
 from replidict.api.core import DictCore
 from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.raft.replication import COMMIT_DELAY
-from replidict.testing.simulator.machine import World
 from replidict.testing.simulator.programs import ProgramLoop
 from tests.simulator.connected import Listeners, both_ways, connected, wait
+from tests.simulator.machines import World
 from tests.simulator.scenarios import leader, until, wait_for_leader
 
 pytestmark = pytest.mark.slow

@@ -19,10 +19,10 @@ from unittest import mock
 
 from replidict.fsm import commands as cmd
 from replidict.storage.schema import level_of
-from replidict.testing.simulator.machine import Machine
 from replidict.version import LEVEL, OLDEST, THIS, Release
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.disk import disk_of
+from tests.simulator.machines import Machine
 
 ADDED = cmd.SetDefault
 """The operation that counts as new in the current level (rule 4)."""

@@ -22,8 +22,8 @@ from replidict.fsm.values.equality import canonical_key, canonical_key_of
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.watch_history import Cursor, Interest
 from replidict.testing.simulator.loop import Timer, Violation
-from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster
+from tests.simulator.machines import Machine
 
 LAGS: list[float | None] = [None, 0.05, 1.0, 8.0]
 """Seconds between two reads, or None to read as soon as the watcher is woken."""

@@ -12,8 +12,8 @@ from replidict.messages.queries import NOTHING_BUT_ORDER
 from replidict.options import Options
 from replidict.storage import snapshot
 from replidict.storage.state import state_table
-from replidict.testing.simulator.machine import World
 from tests.simulator.connected import Listeners, SimulatedEnd, connected, wait
+from tests.simulator.machines import World
 from tests.simulator.scenarios import give_snapshot, until, wait_for_leader
 
 AT_ONCE = 0.09

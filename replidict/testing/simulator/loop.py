@@ -108,8 +108,6 @@ class Trace:
 
 
 # -- violation --------------------------------------------------------------------------------------------------------
-#
-# `Violation`: the exception for a violated invariant. Most invariants are in `tests/simulator`.
 
 
 class Violation(BaseException):

@@ -1,4 +1,7 @@
-"""A simulated network, and the transport that nodes use on it."""
+"""A simulated network, and the transport that nodes use on it.
+
+The package's own tests add more faults in subclasses, and the handshakes of members that come and go.
+"""
 
 from __future__ import annotations
 
@@ -7,17 +10,18 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from math import inf
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, Literal, Protocol
 
+from msgspec.structs import replace
 from typing_extensions import override
 
-from replidict.messages.peer_messages import Lineage, MembersAre, Message, Process, decode, encode
+from replidict.messages.peer_messages import Message, decode, encode
 from replidict.messages.transport import Node, Transport
 from replidict.testing.simulator.loop import Loop, Timer, Trace, Violation
 from replidict.transport.dialing import MISSED_CALL, ROUND_INTERVAL, ROUNDS
-from replidict.transport.tcp_transport import MemberInterface, is_another, refusal
+from replidict.transport.handshake import Hello
+from replidict.transport.tcp_transport import MemberInterface, refusal
 from replidict.transport.timeouts import Timeouts
-from replidict.version import Release
 
 # -- network ----------------------------------------------------------------------------------------------------------
 #
@@ -25,26 +29,17 @@ from replidict.version import Release
 #
 # 1. There is at most one connection between two nodes. Its messages arrive in order and only once, each after a delay.
 # 2. The node with the greater address dials. If it fails to do so for a long time, its peer dials instead (see
-#    `transport.dialing`). Each node checks the other's identity, the called node first. Either node closes the
-#    connection if the identity is wrong. Only the called node learns of that, because only it has authenticated its
-#    peer by then. If the caller is not a member, the called node sends it the list of members, accepts nothing but a
-#    list of members in return, and closes the connection. Either node also takes the list of a member's successor that
-#    it has not heard of.
+#    `transport.dialing`). Each node asks its engine whether to accept the other, the called node first.
 # 3. A connection that is cut loses the most recent messages in each direction. Each end notices this only after a
 #    delay, and loses the messages that it sends until then. If a node reconnects before its peer has noticed the cut,
 #    the peer learns of the disconnection and the new connection at the same time.
 # 4. Messages in a blocked direction are delayed, not lost, because TCP retransmits them. They arrive when the direction
 #    is unblocked, unless the receiver has dropped the connection in the meantime.
 # 5. When a process ends, its operating system closes its connections and refuses new ones. A machine without power does
-#    neither. A device between two nodes, such as a firewall, may also refuse connections. To each of the two nodes,
-#    this looks as if the other node's process had ended.
+#    neither.
 # 6. Messages are encoded when they are sent and decoded when they are received, as on a real network.
 # 7. A direction with limited bandwidth carries one message at a time. The receiver sees the bytes of a large message
 #    arrive bit by bit.
-# 8. A machine's name on the network, its *endpoint*, is normally its address. A clone has an endpoint of its own. It
-#    can call others, but calls to its address reach the original. A machine that moves keeps its endpoint.
-# 9. A direction may lose large packets, as with a wrong MTU. A large message then holds up all later ones, until the
-#    receiver drops the silent connection. A new connection works until its first large message.
 
 
 SILENCE_TIMEOUT = Timeouts().silence
@@ -59,18 +54,6 @@ storm."""
 
 TRICKLE_INTERVAL = 0.03
 """How often a receiver gets some more bytes of a large message, in seconds."""
-
-
-class SimulatedHello(NamedTuple):
-    """What a node sends in the handshake to identify itself."""
-
-    process: Process
-    release: Release
-    may_hold_lease: bool
-    address: str
-    last_index: int = 0
-    lineage: Lineage = Lineage()
-    cluster_id: str = ""
 
 
 class Channel:
@@ -89,7 +72,7 @@ class Channel:
 class SimulatedConnection:
     """A connection between two nodes. `ends` contains their addresses, the caller's first."""
 
-    def __init__(self, number: int, ends: tuple[str, str], called_by: SimulatedHello, called: str) -> None:
+    def __init__(self, number: int, ends: tuple[str, str], called_by: Hello, called: str) -> None:
         self.number = number
         self.ends = ends
         self.peers = {ends[0]: called}  # the member that each end takes the other one for, once it knows
@@ -139,24 +122,17 @@ class Network:
         self.trace = trace
         self.rng = rng
         self.ends: dict[str, End] = {}
-        self.listening: dict[str, str | None] = {}  # address -> endpoint, where that is not the address itself
         self.delay = (0.0002, 0.002)
         self.heavy_tail = 0.0  # the probability that a message takes ten times as long
-        self.capacity = 1 << 30  # `send` returns False while more bytes than this are in flight in one direction
         self.blocked = Counter[tuple[str, str]]()  # (sender, receiver) -> number of `block` calls in effect
         self.slow: dict[tuple[str, str], float] = {}
         self.bandwidth: dict[tuple[str, str], float] = {}  # (sender, receiver) -> bytes per second, if limited
-        self.mtu: dict[tuple[str, str], int] = {}  # (sender, receiver) -> the largest message that arrives
-        self.refusing = Counter[frozenset[str]]()  # pair -> number of `refuse_between` calls in effect
         self.filter: Callable[[str, str, Message], bool] | None = None  # for tests: whether to deliver a message
         self._transports: dict[str, SimulatedTransport] = {}  # the transports of running nodes, by address
         self._connections: dict[frozenset[str], SimulatedConnection] = {}
         self._calls: dict[tuple[str, str], Timer] = {}  # the next connection attempts, by (caller, called node)
         self._numbers = 0
         self.messages = 0
-        self.cuts = 0
-        self.farewells = 0
-        self.refused = 0
 
     # -- connecting -------------------------------------------------------------------------------------------------
 
@@ -182,7 +158,7 @@ class Network:
         transport = self._transports.get(caller)
         if transport is None or called not in transport.wanted:
             return
-        endpoint = self.endpoint_at(transport.engine.address_of(called))
+        endpoint = transport.endpoint_of(called)
         pair = frozenset((caller, endpoint))
         existing = self._connections.get(pair)
         if existing is not None and caller not in existing.noticed:  # the caller believes that it has a connection
@@ -199,16 +175,10 @@ class Network:
         self.loop.after(HANDSHAKE_TIMEOUT, partial(self._cut_unless_open, connection))
 
     def _can_connect(self, caller: str, endpoint: str) -> bool:
-        if endpoint == caller or endpoint not in self.ends:
-            return False
-        are_running = self.ends[endpoint].reachable and self.ends[caller].reachable
-        is_refused = self.refusing[frozenset((caller, endpoint))]
-        is_blocked = self.blocked[caller, endpoint] or self.blocked[endpoint, caller]
-        return are_running and not is_refused and not is_blocked
+        return self.ends[endpoint].reachable and self.ends[caller].reachable and not self._is_blocked(caller, endpoint)
 
-    def endpoint_at(self, address: str) -> str:
-        """Return the endpoint that a call to this address reaches, or an empty str if its machine has moved away."""
-        return self.listening.get(address, address) or ""
+    def _is_blocked(self, one: str, other: str) -> bool:
+        return bool(self.blocked[one, other] or self.blocked[other, one])
 
     def _call_again(self, caller: str, called: str) -> None:
         delay = self.rng.uniform(0.2, 0.5)
@@ -232,38 +202,27 @@ class Network:
         called = connection.other(caller)
         if transport is None or self._transports.get(caller) is not transport:  # the caller's process has ended since
             return
-        is_refused = self.refusing[frozenset(connection.ends)]
-        if not is_refused and (self.blocked[caller, called] or self.blocked[called, caller]):
-            return  # no answer
-        if is_refused or (self.ends[called].powered and not self.ends[called].alive):
+        if self._is_probe_refused(caller, called):
             self.trace.note("network", "refused", f"{caller} probes {called}")
             self.ends[caller].receive(("refused", connection, b""))
-        elif self.ends[called].alive and rounds:
+        elif self.ends[called].alive and rounds and not self._is_blocked(caller, called):
             self.loop.after(ROUND_INTERVAL, partial(self.probe, connection, caller, rounds))
+
+    def _is_probe_refused(self, caller: str, called: str) -> bool:
+        return self.ends[called].powered and not self.ends[called].alive and not self._is_blocked(caller, called)
 
     def _cut_unless_open(self, connection: SimulatedConnection) -> None:
         if not connection.opened:
             self.cut(connection)
 
     def refuse(self, connection: SimulatedConnection, refused: str, code: str, why: str) -> None:
-        """Close a connection because one end has rejected the other, `refused`. For two codes, the refused end is told
-        why: "duplicate" during the handshake, and "identity" if it is the called node."""
-        self.refused += 1
+        """Close a connection because one end has rejected the other, `refused`. During the handshake, a duplicate is
+        told why."""
         self.trace.note("network", "refused", f"{connection.number} {connection.ends}: {why}")
         if code == "duplicate" and not connection.opened:
             self.post(connection, refused, "duplicate", why.encode())  # the handshake then times out
-            return
-        caller, called = connection.ends
-        if code == "identity" and refused == called and not connection.cut and not self.blocked[caller, called]:
-            self.ends[called].receive(("identity", connection, b""))
-        self.cut(connection)
-
-    def bid_farewell(self, connection: SimulatedConnection, data: bytes) -> None:
-        """Send a last message to a caller that is not a member, and close the connection after a timeout."""
-        self.farewells += 1
-        self.trace.note("network", "farewell", f"{connection.number} {connection.ends}")
-        self.post(connection, connection.ends[0], "farewell", data)
-        self.loop.after(HANDSHAKE_TIMEOUT, partial(self.cut, connection))
+        else:
+            self.cut(connection)
 
     # -- connections ------------------------------------------------------------------------------------------------
 
@@ -281,7 +240,6 @@ class Network:
         if connection.cut:
             return
         connection.cut = True
-        self.cuts += connection.opened
         self.trace.note("network", "cut", f"{connection.number} {connection.ends}")
         now = self.loop.now
         for address in connection.ends:
@@ -342,17 +300,6 @@ class Network:
                 wait = self.rng.uniform(0.5, 1.25) * SILENCE_TIMEOUT
                 self.loop.after(wait, partial(self._cut_if_blocked, connection, direction))
 
-    def refuse_between(self, pairs: Iterable[frozenset[str]]) -> None:
-        """Reset the connections between these pairs of nodes, and refuse new ones."""
-        for pair in pairs:
-            self.refusing[pair] += 1
-            if (connection := self._connections.get(pair)) is not None:
-                self.cut(connection)
-
-    def let_through(self, pairs: Iterable[frozenset[str]]) -> None:
-        """Undo one call to `refuse_between`."""
-        self.refusing -= Counter(pairs)
-
     def _cut_if_blocked(self, connection: SimulatedConnection, direction: tuple[str, str]) -> None:
         if self.blocked[direction]:
             self.cut(connection, slowly=True)
@@ -377,8 +324,6 @@ class Network:
         """End all network faults."""
         self.slow.clear()
         self.bandwidth.clear()
-        self.mtu.clear()
-        self.refusing.clear()
         self.heavy_tail = 0.0
         blocked = list(self.blocked)
         self.blocked.clear()
@@ -397,11 +342,8 @@ class Network:
         return delay * self.slow.get((sender, receiver), 1.0)
 
     def send(self, connection: SimulatedConnection, sender: str, message: Message) -> bool:
-        """Send a message. Returns False if too many bytes are in flight. If the connection has been cut, the message is
-        lost."""
+        """Send a message. Returns whether it was accepted. If the connection has been cut, the message is lost."""
         receiver = connection.other(sender)
-        if connection.channels[receiver].bytes > self.capacity:
-            return False
         data = encode(message)
         self.messages += 1
         if self.messages > MOST_MESSAGES:
@@ -439,7 +381,7 @@ class Network:
         self.loop.after(TRICKLE_INTERVAL, partial(self._trickle, connection, receiver, number))
 
     def _arrive(self, connection: SimulatedConnection, receiver: str, number: int, kind: Kind, data: bytes) -> None:
-        """Deliver an event, unless it was lost in a cut, or is held up by a blocked direction or a wrong MTU."""
+        """Deliver an event, unless it was lost in a cut, or is held up by a blocked direction."""
         channel = connection.channels[receiver]
         if channel.lost_after is not None and number > channel.lost_after:
             return
@@ -447,10 +389,10 @@ class Network:
             if not connection.cut:
                 channel.stalled.append((number, kind, data))
             return
-        if len(data) > self.mtu.get((connection.other(receiver), receiver), inf):
-            channel.stalled.append((number, kind, data))
-            self.loop.after(SILENCE_TIMEOUT, partial(self.cut, connection))
-            return
+        self._deliver(connection, receiver, number, kind, data)
+
+    def _deliver(self, connection: SimulatedConnection, receiver: str, number: int, kind: Kind, data: bytes) -> None:
+        channel = connection.channels[receiver]
         channel.delivered += 1
         channel.bytes -= len(data)
         end = self.ends[receiver]
@@ -459,20 +401,17 @@ class Network:
 
 
 # -- transport --------------------------------------------------------------------------------------------------------
-#
-# `SimulatedTransport`: behaves like `TcpTransport`, but uses a `Network` instead of sockets.
 
 
 class SimulatedTransport(Transport):
-    """Implements PySyncObj's `Transport` for one node on the simulated network."""
+    """Behaves like one node's `TcpTransport`, but uses a `Network` instead of sockets."""
 
     certificate_ends: float | None = None
     due = inf
 
     def __init__(
-        self, network: Network, address: str, hello: SimulatedHello, on_send: Callable[[str, Message], None],
-        engine: Any, self_node: Node, other_nodes: Iterable[Node],
-    ) -> None:  # fmt: skip
+        self, network: Network, address: str, hello: Hello, engine: Any, self_node: Node, other_nodes: Iterable[Node]
+    ) -> None:
         super().__init__(engine, self_node, other_nodes)
         self.address = address
         self._hello = hello
@@ -480,20 +419,20 @@ class SimulatedTransport(Transport):
         """The peers to connect to, by name."""
         self._network = network
         self.engine: MemberInterface = engine
-        self._on_send = on_send
         self._store = engine.store
         self._open_connections: dict[str, SimulatedConnection] = {}
         self._closed: dict[str, SimulatedConnection] = {}  # the most recent connection that each peer has closed
-        self._non_member_connections: set[SimulatedConnection] = set()  # connections from nodes that are not members
-        self._destroyed = False
 
     @property
-    def hello(self) -> SimulatedHello:
+    def hello(self) -> Hello:
         """What the node says about itself now."""
         cluster_id = self._store.member.identity.cluster_id
-        return self._hello._replace(
-            last_index=self.engine.last_index(), lineage=self.engine.lineage(), cluster_id=cluster_id
-        )
+        lineage = self.engine.lineage()
+        return replace(self._hello, last_index=self.engine.last_index(), lineage=lineage, cluster_id=cluster_id)
+
+    def endpoint_of(self, name: str) -> str:
+        """Return the end of the network that a call to a member reaches."""
+        return self.engine.address_of(name)
 
     @override
     def addNode(self, node: Node) -> None:
@@ -517,11 +456,10 @@ class SimulatedTransport(Transport):
             self.dropNode(node)
 
     def post(self, address: str, message: Message) -> bool:
-        """Send a message to a peer. Returns False if there is no connection, or if too much data is in flight."""
+        """Send a message to a peer. Returns False if there is no connection, or if the network refuses it."""
         connection = self._open_connections.get(address)
         if connection is None:
             return False
-        self._on_send(address, message)
         return self._network.send(connection, self.address, message)
 
     def probe(self, node: Node) -> None:
@@ -537,41 +475,30 @@ class SimulatedTransport(Transport):
 
     @override
     def destroy(self) -> None:
-        self._destroyed = True
         self.setOnNodeConnectedCallback(None)
         self.setOnNodeDisconnectedCallback(None)
         self._open_connections.clear()
 
     def handle(self, event: Event) -> None:
         """Process a network event, and notify the engine. "call", "answer" and "open" are the three steps of the
-        handshake, and "farewell" is an answer that carries the list of members."""
-        kind, connection, data = event
+        handshake."""
+        kind, connection, _ = event
         if kind == "call":
             hello = self._hello_of_peer(connection)
-            peer = self.engine.name_of(hello.process.node_id, hello.address) or ""
-            connection.peers[self.address] = peer
-            self._on_call(connection, self.wanted.get(peer))
-        elif kind == "identity":
-            hello = self._hello_of_peer(connection)
-            self.engine.on_identity_conflict(hello.address, hello.lineage)
-        elif connection in self._non_member_connections:
-            self._parted(connection, kind, data)
-        elif (peer := connection.peers.get(self.address, "")) not in self.wanted:
-            self._network.cut(connection)
-        elif kind in ("answer", "open", "farewell"):
-            self._finish_handshake(event, self.wanted[peer])
-        else:
-            self._on_peer_event(event, self.wanted[peer])
-
-    def _finish_handshake(self, event: Event, node: Node) -> None:
-        kind, connection, data = event
-        if not self._admits(event):
+            connection.peers[self.address] = self.engine.name_of(hello.node_id, hello.address) or ""
+            connection.hellos[self.address] = self.hello
+            if self._admits(event):
+                self._network.post(connection, connection.other(self.address), "answer")
             return
-        if kind == "answer":
-            self._network.post(connection, connection.other(self.address), "open")
-        self._open(connection, node)
-        if kind == "farewell":
-            self.engine.on_message(node.id, decode(data))
+        node = self.wanted.get(connection.peers.get(self.address, ""))
+        if node is None:  # the call has never arrived, or is not from a member
+            self._network.cut(connection)
+        elif kind not in ("answer", "open"):
+            self._on_peer_event(event, node)
+        elif self._admits(event):
+            if kind == "answer":
+                self._network.post(connection, connection.other(self.address), "open")
+            self._open(connection, node)
 
     def _on_peer_event(self, event: Event, node: Node) -> None:
         """Tell the engine of an event, unless it concerns a connection that has been replaced."""
@@ -596,64 +523,21 @@ class SimulatedTransport(Transport):
             self._closed[node.id] = connection
             self.engine.peer_closed(node.id, self._hello_of_peer(connection).may_hold_lease)
 
-    def _on_call(self, connection: SimulatedConnection, node: Node | None) -> None:
-        """Process a connection attempt by another node."""
-        event: Event = ("call", connection, b"")
-        connection.hellos[self.address] = self.hello
-        if self._hello_of_peer(connection).cluster_id != self._store.member.identity.cluster_id:
-            self._network.refuse(connection, connection.other(self.address), "cluster", "it is not in that cluster")
-        elif node is None:
-            self._ask_for_members(event)
-        elif self._admits(event):
-            self._network.post(connection, connection.other(self.address), "answer")
-
-    def _hello_of_peer(self, connection: SimulatedConnection) -> SimulatedHello:
+    def _hello_of_peer(self, connection: SimulatedConnection) -> Hello:
         return connection.hellos[connection.other(self.address)]
-
-    def _ask_for_members(self, event: Event) -> None:
-        """Go on with the handshake of a node that is not a member, only to get its list of members."""
-        kind, connection, data = event
-        self._non_member_connections.add(connection)
-        if kind == "call":
-            self._network.bid_farewell(connection, encode(self.engine.members_are()))
-        elif kind == "answer":
-            self._network.post(connection, connection.other(self.address), "open")
-        else:
-            self._parted(connection, "message" if kind == "farewell" else kind, data)
 
     def _admits(self, event: Event) -> bool:
         """Whether the engine accepts the other end of a connection. If not, that end is refused."""
         kind, connection, _ = event
-        endpoint = connection.other(self.address)
-        hello = self._hello_of_peer(connection)
         name = connection.peers[self.address]
-        if is_another(self.engine, name, hello):
-            self._network.refuse(connection, endpoint, "moved", f"another member has the address {hello.address} now")
-            return False
-        if (refused := refusal(self.engine, name, hello, is_last_check=kind != "call")) is not None:
-            code, why = refused
-            if code == "member":  # the other end is not a member
-                self._ask_for_members(event)
-            else:
-                self._network.refuse(connection, endpoint, code, why)
-            return False
-        existing = self._open_connections.get(name)
-        if existing is not None and endpoint not in existing.ends:
-            raise Violation(
-                "one process", f"{self.address} accepts {endpoint} while it is connected to {existing.ends}"
-            )
-        return True
+        refused = refusal(self.engine, name, self._hello_of_peer(connection), is_last_check=kind != "call")
+        if refused is not None:
+            self._refuse(event, *refused)
+        return refused is None
 
-    def _parted(self, connection: SimulatedConnection, kind: Kind, data: bytes) -> None:
-        """Close the connection to a node that is not a member, and pass its list of members to the engine. Other
-        messages are ignored."""
-        message = decode(data) if kind == "message" else None
-        if message is not None and not isinstance(message, MembersAre):
-            return
-        self._non_member_connections.discard(connection)
-        self._network.cut(connection)
-        if message is not None:
-            self.engine.on_non_member(message, self._hello_of_peer(connection).lineage)
+    def _refuse(self, event: Event, code: str, why: str) -> None:
+        _, connection, _ = event
+        self._network.refuse(connection, connection.other(self.address), code, why)
 
     def _open(self, connection: SimulatedConnection, node: Node) -> None:
         connection.opened = True

@@ -35,8 +35,6 @@ from replidict.testing.simulator.machine import Machine
 from replidict.text import brief, noun_for
 
 # -- program dict -----------------------------------------------------------------------------------------------------
-#
-# `ProgramDict`: the `AsyncDict` that a workload uses, on a simulated node.
 
 
 TIMEOUT = 10.0

@@ -95,7 +95,7 @@ class Nemesis:
         self._cluster.loop.after(self._rng.expovariate(1 / self._outage) * scale, unless_stopped)
 
     def _machine(self) -> Machine:
-        return self._rng.choice([m for m in self._cluster.machines.values() if not m.removed])
+        return self._rng.choice(list(self._cluster.machines.values()))
 
     def _leader(self) -> Machine | None:
         machines = self._cluster.machines.values()
@@ -104,7 +104,7 @@ class Nemesis:
     # -- processes --------------------------------------------------------------------------------------------------
 
     def _start(self, machine: Machine) -> None:
-        if machine.node is None and not (self._stopped or machine.removed or machine.diskless):
+        if machine.node is None and not self._stopped:
             machine.start()
 
     def revive(self) -> None:
