@@ -15,21 +15,12 @@ from typing import IO, Literal
 import click
 import msgspec
 
-from replidict.cli.connecting import connect_without_copy
 from replidict.cli.formats.detection import FORMATS, Reading, read_entries
 from replidict.cli.formats.input_limits import check_size, encode_within, long_ints, longest_entry
 from replidict.cli.formats.source import FileEntry, InvalidFile, read_chunks
 from replidict.cli.formats.sqlite_tables import is_database, open_table
 from replidict.cli.literals import utf8
-from replidict.cli.options import (
-    INPUT_FILE,
-    Protection,
-    as_json_option,
-    connector,
-    node_options,
-    nodes_of,
-    unknown_if_interrupted,
-)
+from replidict.cli.options import INPUT_FILE, NodeOptions, as_json_option, node_options, unknown_if_interrupted
 from replidict.cli.output import Failure, hint, print_result, progress
 from replidict.cli.quota import reporting_evictions
 from replidict.client.rpc import Client
@@ -196,9 +187,7 @@ def import_file(
     leased: Literal["keep", "skip"] | None,
     no_count_downtime: bool,
     as_json: bool,
-    node: str,
-    timeout: float,
-    protection: Protection,
+    node: NodeOptions,
 ) -> None:
     """Import an export, a table, a settings file, etcd or Consul. FILE may be - for standard input.
     It is checked whole, and then overwrites existing keys.
@@ -211,7 +200,7 @@ def import_file(
     is_table = table is not None or (file != "-" and is_database(Path(file)))
     if is_table and (file_format or encoding or leased):
         raise click.UsageError("--format, --encoding and --leased are for text files, not for SQLite: leave them out")
-    connect = connector(node, timeout, protection)
+    connect = node.connector()
     with connect() as client:
         limits = client.request(msg.GetLimitsRequest)
     with closing(Checked(count_downtime=not no_count_downtime)) as checked:
@@ -232,10 +221,7 @@ def import_file(
             raise Failure(f"{name}: can't check it in TMPDIR: {error}. Nothing was changed") from error
         with connect() as client, unknown_if_interrupted(client):
             _check_on_node(client, checked)
-            with (
-                connect_without_copy(nodes_of(node), timeout, protection) as d,
-                reporting_evictions(d, "import", checked.has_key_under, timeout),
-            ):
+            with node.open_dict() as d, reporting_evictions(d, "import", checked.has_key_under, node.timeout):
                 revision = _write(client, checked)
             if checked.expired:
                 hint(

@@ -10,9 +10,8 @@ import click
 
 from replidict.api.queues import JobCounts
 from replidict.api.scheduling.records import decode_record, described, records_of
-from replidict.cli.connecting import connect_without_copy
 from replidict.cli.literals import hint_at_prefix, json_field, shown, utf8, value_cell
-from replidict.cli.options import Protection, as_json_option, connector, node_options, nodes_of, unknown_if_interrupted
+from replidict.cli.options import NodeOptions, as_json_option, node_options, unknown_if_interrupted
 from replidict.cli.output import Failure, print_json, print_result, print_table, shortened
 from replidict.client.rpc import Client
 from replidict.errors import EncodingError
@@ -46,9 +45,7 @@ def jobs(
     retry: int | None,
     cancel: int | None,
     as_json: bool,
-    node: str,
-    timeout: float,
-    protection: Protection,
+    node: NodeOptions,
 ) -> None:
     """List, retry or cancel the jobs of a queue.
 
@@ -58,7 +55,7 @@ def jobs(
     if prefix is None:
         if (state, retry, cancel) != (None, None, None):
             raise click.UsageError("--state, --retry and --cancel need the PREFIX of a queue")
-        with connect_without_copy(nodes_of(node), timeout, protection) as d:
+        with node.open_dict() as d:
             d.barrier()
             _print_queues(d.queues(), as_json)
         return
@@ -67,7 +64,7 @@ def jobs(
     if sum(option is not None for option in (state, retry, cancel)) > 1:
         raise click.UsageError("give only one of --state, --retry and --cancel")
     hint_at_prefix(prefix, shlex.quote(prefix.rstrip("*")))
-    with connector(node, timeout, protection)() as client, unknown_if_interrupted(client):
+    with node.connector()() as client, unknown_if_interrupted(client):
         if retry is not None:
             _change(client, prefix, retry, "retry", as_json)
         elif cancel is not None:

@@ -8,7 +8,7 @@ import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
@@ -17,7 +17,7 @@ from click.core import ParameterSource
 from typing_extensions import override
 
 from replidict.addresses import is_loopback, member_of, split_address
-from replidict.cli.output import Failure, about_credentials, note_change, require_stdout
+from replidict.cli.output import Failure, about_credentials, as_unreachable, note_change, require_stdout
 from replidict.client.rpc import Client, first_current
 from replidict.errors import ReplidictError
 from replidict.messages import client_messages as msg
@@ -29,6 +29,7 @@ from replidict.text import printable
 from replidict.token_keys import PREFIX, parse_token
 
 if TYPE_CHECKING:
+    from replidict.api.replicated_dict import ReplicatedDict
     from replidict.cli.local_node import LocalNode
 
 
@@ -246,33 +247,81 @@ class Seconds(click.FloatRange):
         return seconds
 
 
-def _print_json(_ctx: click.Context, _parameter: click.Parameter, asked: bool) -> bool:
+def _require_stdout_if_asked(_ctx: click.Context, _parameter: click.Parameter, asked: bool) -> bool:
     if asked:
         require_stdout()
     return asked
 
 
 as_json_option = click.option(
-    "--json", "as_json", is_flag=True, callback=_print_json, help="Print the result as one line of JSON."
+    "--json", "as_json", is_flag=True, callback=_require_stdout_if_asked, help="Print the result as one line of JSON."
 )
 
 changes_as_json_option = click.option(
-    "--json", "as_json", is_flag=True, callback=_print_json, help="Print one line of JSON for each change."
+    "--json", "as_json", is_flag=True, callback=_require_stdout_if_asked, help="Print one line of JSON for each change."
 )
 
 
+@dataclass(frozen=True)
+class NodeOptions:
+    """Which node a command is to use, and how: the values of `--node` and `--timeout`, and the credentials."""
+
+    location: str
+    timeout: float
+    protection: Protection = field(repr=False)
+
+    def connector(self, *, quiet: bool = False) -> Callable[..., Client]:
+        """Return a function that connects to the node that the user chose, or to the address that it is given.
+        `quiet` hides the progress of a node that has to be started."""
+        nodes = self._reachable()
+        if isinstance(nodes, list):
+            return _network_connector(nodes, self.timeout, self.protection)
+
+        def connect(to: str | None = None) -> Client:
+            if to is None:
+                return nodes.connect(self.timeout, quiet=quiet)
+            if to == str(nodes.path):
+                return nodes.reconnect(self.timeout)
+            return _network_connector([to], self.timeout, self.protection)()
+
+        return connect
+
+    def open_dict(self, address: str | None = None) -> ReplicatedDict[Any, Any]:
+        """Open the dict without a copy, for a command that needs more than single requests. If `address` is given, it
+        takes the place of `--node`."""
+        from replidict.api.replicated_dict import ReplicatedDict  # the other commands start faster without it
+
+        nodes = self._reachable() if address is None else [address]
+        if not isinstance(nodes, list):
+            return nodes.open(self.timeout)
+        with as_unreachable(), about_credentials():
+            return ReplicatedDict.connect(nodes, timeout=self.timeout, copy=False, **self.protection)
+
+    def _reachable(self) -> list[str] | LocalNode:
+        """Like `nodes_of`, but return the address of a local node that can't be reached through its directory."""
+        nodes = nodes_of(self.location)
+        address = None if isinstance(nodes, list) else nodes.address_to_use(self.timeout, self.protection)
+        return nodes if address is None else [address]
+
+
 def node_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the connection options to a command, which receives them as `node`, `timeout` and `protection`."""
-    node = click.option(
+    """Add the connection options to a command, which receives them as `node`, a `NodeOptions`."""
+
+    @click.option(
         "--node", envvar="REPLIDICT_NODE", default=DEFAULT_NODE, show_default=True, metavar="NODE",
         help="Addresses, URL or path.",
     )  # fmt: skip
-    timeout = click.option(
+    @click.option(
         "--timeout", type=Seconds(0, TIMEOUT_MAX), default=10.0, show_default=True, metavar="TIME",
         help="Time limit for each reply.",
     )  # fmt: skip
-    token = click.option("--token-file", type=PATH, envvar="REPLIDICT_TOKEN_FILE", help="File with an access token.")
-    return node(timeout(protected(token(command))))
+    @protected
+    @click.option("--token-file", type=PATH, envvar="REPLIDICT_TOKEN_FILE", help="File with an access token.")
+    @functools.wraps(command)
+    def wrapped(node: str, timeout: float, protection: Protection, **rest: Any) -> None:
+        command(node=NodeOptions(node, timeout, protection), **rest)
+
+    return wrapped
 
 
 def _url_settings(text: str) -> dict[str, Any]:
@@ -323,31 +372,8 @@ def _is_directory(text: str) -> bool:
     return ":" not in text and os.path.isdir(text)
 
 
-def reachable(nodes: list[str] | LocalNode, timeout: float, protection: Protection) -> list[str] | LocalNode:
-    """Replace a node on this machine by its address if the command can't reach it through its directory."""
-    address = None if isinstance(nodes, list) else nodes.address_to_use(timeout, protection)
-    return nodes if address is None else [address]
-
-
-def connector(node: str, timeout: float, protection: Protection, *, quiet: bool = False) -> Callable[..., Client]:
-    """Return a function that connects to the node that the user chose, or to the address that it is given.
-    `quiet` hides the progress of a node that has to be started."""
-    nodes = reachable(nodes_of(node), timeout, protection)
-    if isinstance(nodes, list):
-        return _network_connector(nodes, timeout, protection)
-
-    def connect(to: str | None = None) -> Client:
-        if to is None:
-            return nodes.connect(timeout, quiet=quiet)
-        if to == str(nodes.path):
-            return nodes.reconnect(timeout)
-        return _network_connector([to], timeout, protection)()
-
-    return connect
-
-
 def _network_connector(nodes: list[str], timeout: float, protection: Protection) -> Callable[..., Client]:
-    """Like `connector`, for addresses. Each warning of a node is printed only once."""
+    """Like `NodeOptions.connector`, for addresses. Each warning of a node is printed only once."""
     exposed = [each for each in nodes if not is_loopback(split_address(each)[0])]
     security = security_for((exposed or nodes)[0], **protection)
 
@@ -375,8 +401,8 @@ def with_connector(command: Callable[..., None]) -> Callable[..., None]:
 
     @node_options
     @functools.wraps(command)
-    def wrapped(node: str, timeout: float, protection: Protection, **rest: Any) -> None:
-        command(connect=connector(node, timeout, protection), **rest)
+    def wrapped(node: NodeOptions, **rest: Any) -> None:
+        command(connect=node.connector(), **rest)
 
     return wrapped
 

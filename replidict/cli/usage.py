@@ -11,9 +11,8 @@ import click
 from msgspec.structs import asdict
 
 from replidict.api.for_adapters import fullest_quotas
-from replidict.cli.connecting import connect_without_copy
 from replidict.cli.literals import hint_at_prefix, shown, utf8
-from replidict.cli.options import Protection, as_json_option, node_options, nodes_of, with_connector
+from replidict.cli.options import NodeOptions, as_json_option, node_options, with_connector
 from replidict.cli.output import NO_ANSWER, Failure, print_json, print_table, shortened, size
 from replidict.client.rpc import Client, UnreachableError
 from replidict.errors import AccessDenied, ReplidictError
@@ -29,16 +28,16 @@ ROWS_MAX = 40
 @click.argument("prefix", type=utf8, default="")
 @as_json_option
 @node_options
-def usage(prefix: str, as_json: bool, node: str, timeout: float, protection: Protection) -> None:
+def usage(prefix: str, as_json: bool, node: NodeOptions) -> None:
     """Show which prefixes take the most room.
 
     Like du, this groups the keys under PREFIX by their next "/". The keys without one share a row, which is named
     PREFIX. Sizes are counted as for the dict's limit.
     """
     hint_at_prefix(prefix, shlex.quote(prefix.rstrip("*")))
-    with connect_without_copy(nodes_of(node), timeout, protection) as d:
+    with node.open_dict() as d:
         groups = d.usage(prefix)
-        quotas = fullest_quotas(d, timeout)
+        quotas = fullest_quotas(d, node.timeout)
         if d.status().leader is None:
             click.echo("Hint: this node has no leader now, so these sizes may be out of date", err=True)
     if as_json:

@@ -55,12 +55,12 @@ REPLIDICT_WITH_AGING_LEASE = """if True:
         for line in open(0, "rb", buffering=0, closefd=False):
             copy.call(functools.partial(copy.leases.elapse, float(line)))
 
-    def connect(*arguments, connect=lock.connect_without_copy):
+    def connect(*arguments, connect=lock.NodeOptions.open_dict):
         d = connect(*arguments)
         threading.Thread(target=age, args=[lock.core_of(d).copy], daemon=True).start()
         return d
 
-    lock.connect_without_copy = connect
+    lock.NodeOptions.open_dict = connect
     main.main()"""
 """The program `replidict`, but each line of its input makes its lease older by that many seconds."""
 
@@ -116,7 +116,7 @@ def test_streams_token_and_status(d, start):
 
 def test_no_key_is_copied(d):
     """`replidict lock` connects to the cluster without copying any of the dict's keys."""
-    with lock_module.connect_without_copy([d.status().address], 60, {}) as connected:
+    with lock_module.NodeOptions(d.status().address, 60, {}).open_dict() as connected:
         assert copy_of(connected).prefixes == ()
 
 

@@ -17,7 +17,7 @@ import pytest
 
 from replidict import AccessDenied, OutcomeUnknown
 from replidict.cli.main import main
-from replidict.cli.options import connector
+from replidict.cli.options import NodeOptions
 from replidict.client.rpc import Client
 from replidict.messages.client_messages import WatchRequest
 from replidict.token_keys import parse_token
@@ -246,7 +246,8 @@ def test_running_commands_end_with_their_token(both, tmp_path):
 def test_a_watch_follows_the_updates_of_its_token(both):
     """A watch gets the events of a prefix once its token may read that, and ends when the right is taken away again."""
     node, token = both
-    with connector(node.status().address, 60, {"tls": None, "secret": None, "insecure": False, "token": token})() as c:
+    protection = {"tls": None, "secret": None, "insecure": False, "token": token}
+    with NodeOptions(node.status().address, 60, protection).connector()() as c:
         parts = c.stream(WatchRequest, None, "", None)
         next(parts)
         node.update_token("app", read=["flags/", "other/"])
