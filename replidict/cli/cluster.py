@@ -17,7 +17,16 @@ from replidict.cli.options import (
     with_client,
     with_connector,
 )
-from replidict.cli.output import Failure, describe_content, print_fields, print_json, print_result, print_table, size
+from replidict.cli.output import (
+    Failure,
+    describe_content,
+    print_fields,
+    print_json,
+    print_result,
+    print_table,
+    report_done,
+    size,
+)
 from replidict.client.rpc import Client, UnreachableError
 from replidict.errors import ReplidictError
 from replidict.messages import client_messages as msg
@@ -277,7 +286,4 @@ def break_lock(client: Client, name: str, fencing_token: int, as_json: bool) -> 
     the exit status is 1.
     """
     was_held = client.request(msg.BreakLockRequest, name, fencing_token).held
-    if as_json:
-        print_json({"done": was_held})
-    if not was_held:
-        raise Failure(f"{name!r} is not held with the token {fencing_token}")
+    report_done(as_json, was_held, f"{name!r} is not held with the token {fencing_token}")

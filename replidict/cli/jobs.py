@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 from typing import Literal, get_args
 
@@ -63,7 +62,7 @@ def jobs(
         raise click.UsageError(f"PREFIX must have 1 to {PREFIX_MAX} characters")
     if sum(option is not None for option in (state, retry, cancel)) > 1:
         raise click.UsageError("give only one of --state, --retry and --cancel")
-    hint_at_prefix(prefix, shlex.quote(prefix.rstrip("*")))
+    hint_at_prefix(prefix)
     with node.connector()() as client, unknown_if_interrupted(client):
         if retry is not None:
             _change(client, prefix, retry, "retry", as_json)

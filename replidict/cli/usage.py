@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import shlex
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
@@ -34,7 +33,7 @@ def usage(prefix: str, as_json: bool, node: NodeOptions) -> None:
     Like du, this groups the keys under PREFIX by their next "/". The keys without one share a row, which is named
     PREFIX. Sizes are counted as for the dict's limit.
     """
-    hint_at_prefix(prefix, shlex.quote(prefix.rstrip("*")))
+    hint_at_prefix(prefix)
     with node.open_dict() as d:
         groups = d.usage(prefix)
         quotas = fullest_quotas(d, node.timeout)
