@@ -35,7 +35,7 @@ from typing_extensions import override
 from replidict.client.eras import Eras
 from replidict.client.link import NodeLink, decoded, program_name
 from replidict.client.node_judge import PROMPT, NodeJudge, Verdict
-from replidict.client.node_search import AVOID_AFTER_RETURN, AVOID_IF_SLOW, DialedConnection, Dialer, Host, NodeSearch
+from replidict.client.node_search import AVOID_AFTER_RETURN, AVOID_IF_SLOW, Host, NodeSearch
 from replidict.client.side_connection import SideConnection
 from replidict.client.way_back import WayBack
 from replidict.errors import ReplidictError, StorageError
@@ -48,6 +48,7 @@ from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.poller import Poller
 from replidict.status import Status
 from replidict.transport.framing import WireError
+from replidict.transport.process_connections import DialedConnection, TcpDialer
 from replidict.transport.timeouts import PING_INTERVAL
 from replidict.version import THIS
 
@@ -69,7 +70,7 @@ class NetworkLink(NodeLink):
         machine: StateMachine,
         *,
         addresses: Sequence[str],
-        network: Callable[[], tuple[Poller, Dialer]],
+        network: Callable[[], tuple[Poller, TcpDialer]],
         clock: Callable[[], float],
         wall_clock: Callable[[], float],
         rng: random.Random,

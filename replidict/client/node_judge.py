@@ -27,11 +27,11 @@ from math import inf
 from typing import NamedTuple
 
 from replidict.client.node_health import NodeHealth
-from replidict.client.node_search import DialedConnection
 from replidict.client.running_clock import RunningClock
 from replidict.client.transfers import Transfers
 from replidict.local_copy.proposals import InFlight
 from replidict.messages.copy_messages import Pong
+from replidict.transport.process_connections import DialedConnection
 from replidict.transport.timeouts import PING_INTERVAL
 
 FAILOVER_AFTER = 2.0

@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-from replidict.client.node_search import ATTEMPT_TIMEOUT, DialedConnection
+from replidict.client.node_search import ATTEMPT_TIMEOUT
 from replidict.errors import ReplidictError
+from replidict.transport.process_connections import DialedConnection
 
 PAUSE_AFTER_FAILURE = 1.0  # seconds
 

@@ -22,10 +22,11 @@ from math import inf
 from replidict.client.link import decoded
 from replidict.client.node_health import NodeHealth
 from replidict.client.node_judge import PROMPT
-from replidict.client.node_search import ATTEMPT_TIMEOUT, DialedConnection, Dialer, Host, NodeSearch
+from replidict.client.node_search import ATTEMPT_TIMEOUT, Host, NodeSearch
 from replidict.errors import ReplidictError
 from replidict.messages import copy_messages as msg
 from replidict.transport.framing import WireError
+from replidict.transport.process_connections import DialedConnection, TcpDialer
 
 PROBE_SECONDS = 3.0  # seconds for which a host must be healthy
 BETWEEN_PROBES = 4.0, 8.0  # seconds, at random, so that the processes don't all come at once
@@ -37,7 +38,7 @@ LONGEST_PROBE = PROBE_SECONDS + 2 * ATTEMPT_TIMEOUT
 class _Probe:
     """Finds out whether one host is healthy: it has a leader, is current, and answers pings promptly."""
 
-    def __init__(self, host: Host, dialer: Dialer, clock: Callable[[], float]) -> None:
+    def __init__(self, host: Host, dialer: TcpDialer, clock: Callable[[], float]) -> None:
         """Raises `ReplidictError` if the attempt to connect fails at once."""
         self.host = host
         self.connection = dialer.dial(host.address, host.target, self._on_message)
@@ -100,7 +101,7 @@ class WayBack:
     def __init__(
         self,
         search: NodeSearch,
-        dialer: Dialer,
+        dialer: TcpDialer,
         clock: Callable[[], float],
         rng: random.Random,
         on_message: Callable[[bytearray], None],

@@ -14,7 +14,7 @@ from replidict.runtime.operating_system import unacknowledged_bytes
 from replidict.runtime.poller import Poller
 from replidict.runtime.threads import CallInThread, clock
 from replidict.security import Security
-from replidict.transport.framing import WireError, frame
+from replidict.transport.framing import frame
 from replidict.transport.handshake import NodeIdentity, SessionState, WireSession, error_class
 from replidict.transport.host_lookup import Target, look_up, numeric, reason
 from replidict.transport.sockets import SocketConnection, dial
@@ -69,7 +69,7 @@ class ProcessConnection:
         self._traffic.fail(self._connection, "dropped", "this side has closed it")
 
 
-class OutgoingConnection(ProcessConnection):
+class DialedConnection(ProcessConnection):
     """The end of the connected process, which exists before the handshake."""
 
     def __init__(self, traffic: Traffic, connection: SocketConnection, on_message: Handler, security: Security) -> None:
@@ -83,7 +83,7 @@ class OutgoingConnection(ProcessConnection):
 
     @property
     def received_at(self) -> float:
-        """When the last bytes arrived."""
+        """When the last bytes arrived, on this process's clock."""
         return self._connection.heard_at
 
     @property
@@ -107,7 +107,8 @@ class OutgoingConnection(ProcessConnection):
         error = self._connection.error
         session = self._connection.session
         if error is not None:
-            failure = _handshake_error(error)
+            why = f"it refuses this process: {error.text}" if error.by_peer else error.text
+            failure = error_class(error)(why)
             if self._has_old_certificates and type(failure) is SecurityError:  # and not a wrong token or secret
                 raise ReplidictError(str(failure))  # a `SecurityError` would make a forked child give up
             raise failure
@@ -123,10 +124,6 @@ class OutgoingConnection(ProcessConnection):
         return self._connection.session.is_refused_by(identity)
 
 
-def _handshake_error(error: WireError) -> ReplidictError:
-    return error_class(error)(f"it refuses this process: {error.text}" if error.by_peer else error.text)
-
-
 class TcpDialer:
     """Opens the connections of one connected process, without blocking."""
 
@@ -136,8 +133,8 @@ class TcpDialer:
         self._lookups: dict[str, CallInThread[list[Target]]] = {}
 
     def resolve(self, address: str) -> list[Target] | None:
-        """Return the socket addresses of an address, or None while its name is being looked up. Raises
-        `ReplidictError` if there are none that this process may use."""
+        """Return the socket addresses of an address. Returns None while its name is being looked up, and must then be
+        called again. Raises `ReplidictError` if there are none that this process may use."""
         host, port = split_address(address)
         if self._security.loopback_only and not is_loopback(host):
             raise ReplidictError("it is not a loopback address, so connecting to it needs secret= or tls=")
@@ -147,7 +144,7 @@ class TcpDialer:
             self._lookups[address] = CallInThread(partial(look_up, host, port), "replidict-lookup")
         return self._lookups.pop(address).result() if self._lookups[address].done() else None
 
-    def dial(self, address: str, target: Target, on_message: Handler) -> OutgoingConnection:
+    def dial(self, address: str, target: Target, on_message: Handler) -> DialedConnection:
         """Begin to connect to one target of an address. Raises `ReplidictError` if the attempt fails at once."""
         self._security.renew_token_in_child()
         try:
@@ -160,7 +157,7 @@ class TcpDialer:
         session = WireSession(me, self._security, called=address, max_frame_bytes=FRAME_MAX)
         connection = SocketConnection(sock, session, split_address(address)[0], address, deadline=inf)
         self._traffic.add(connection)
-        return OutgoingConnection(self._traffic, connection, on_message, self._security)
+        return DialedConnection(self._traffic, connection, on_message, self._security)
 
     def tick(self) -> None:
         """Close the sockets of connections that have failed or were closed."""
