@@ -11,6 +11,7 @@ import signal
 import sys
 from contextlib import suppress
 from itertools import pairwise
+from traceback import walk_tb
 from types import FrameType
 from typing import Any, Final
 
@@ -22,11 +23,7 @@ def from_signal(error: BaseException | None) -> BaseException | None:
     seen = set()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
-        frames = []
-        trace = error.__traceback__
-        while trace is not None:
-            frames.append(trace.tb_frame)
-            trace = trace.tb_next
+        frames = [frame for frame, _ in walk_tb(error.__traceback__)]
         if any(is_handler(frame, caller) for caller, frame in pairwise(frames)):
             return error
         error = error.__cause__

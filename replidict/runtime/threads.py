@@ -58,8 +58,6 @@ acquire: Callable[[Lock, bool, float], bool] = (
 
 # -- latch ------------------------------------------------------------------------------------------------------------
 #
-# `Latch`: a flag that threads wait for. Unlike `threading.Event`, it can be set in signal handlers and finalizers.
-#
 # An `Event` contains a lock, which `wait` and `set` hold for a moment. If a signal handler or finalizer interrupts the
 # thread at that moment and uses the same event, it deadlocks. `Latch` holds no lock that another caller needs, and each
 # of its steps is a single call into C, which can't be interrupted.

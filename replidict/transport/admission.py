@@ -91,12 +91,12 @@ class ClientState:
     @property
     def held(self) -> int:
         """How many bytes the client's incomplete request and unsent answers use."""
-        return self.connection.session.held + self.connection.queued
+        return self.connection.session.reader.held + self.connection.queued
 
     @property
     def idle(self) -> bool:
         """Whether the client has no pending request, and no data from or for the client is buffered."""
-        return not self.under_way and self.connection.idle and not self.connection.session.held
+        return not self.under_way and self.connection.idle and not self.connection.session.reader.held
 
 
 class RequestListener(Protocol):
@@ -229,7 +229,7 @@ class Clients:
                 above_share, key=lambda each: (each.token is None, max(each.active_at, each.connection.heard_at))
             )
             if victim.connection.idle:  # nothing is unsent, so an incomplete request takes the memory
-                victim.connection.session.forget()
+                victim.connection.session.reader.forget()
                 self._disconnect_with_error(
                     victim.connection, "the requests of all clients together take too much memory: try again"
                 )
@@ -293,7 +293,7 @@ class Clients:
                 self._on_over(number, pending.request)
         if not connection.idle:
             return client.active_at + STALL_MAX, "stalled", "it does not read its answers"
-        if connection.session.held:
+        if connection.session.reader.held:
             return connection.heard_at + STALL_MAX, "stalled", "it stopped in the middle of a request"
         return client.active_at + IDLE_MAX, "dropped", "it is idle"
 

@@ -348,7 +348,8 @@ class WireSession:
         self._is_another = is_another
         self._decode: Callable[[bytearray], Received] = decode
         self._max_frame_bytes = max_frame_bytes
-        self._reader = FrameReader(HANDSHAKE_MAX_BYTES)
+        self.reader = FrameReader(HANDSHAKE_MAX_BYTES)
+        """Buffers the bytes of an incomplete message."""
         self._hello: bytes = encode(_new_hello(me, security, max_frame_bytes))
         self._peers_hello = b""
         self._transcript = b""
@@ -380,7 +381,7 @@ class WireSession:
         try:
             if (tls_pipe := self.tls) is not None:
                 data = tls_pipe.decrypt(data)
-            if (body := self._reader.whole(data)) is None:
+            if (body := self.reader.whole(data)) is None:
                 return self._receive_all(data, in_handshake=False)
             message = self._decode_message(body)
         except WireError:
@@ -394,14 +395,14 @@ class WireSession:
         try:
             if in_handshake:
                 data = self._decrypt_handshake(data)
-            for body in self._reader.cut(data):
+            for body in self.reader.cut(data):
                 if self.state is not SessionState.OPEN:
                     is_complete = self._advance_handshake(body)
                     if is_complete:
                         yield OPENED
                 elif (message := self._decode_message(body)) is not None:
                     yield message
-            self.incomplete = self._reader.held > 0 or (self.tls is not None and self.tls.incomplete)
+            self.incomplete = self.reader.held > 0 or (self.tls is not None and self.tls.incomplete)
         except WireError:
             self.state = SessionState.FAILED
             raise
@@ -413,7 +414,7 @@ class WireSession:
             self._check_first_byte(first_byte)
         elif self.state is SessionState.AWAIT_TLS and self.tls is None:
             # The acceptor waits for the initiator to begin TLS. A `Refused` may come instead, whose first byte is 0.
-            is_plain_frame = first_byte == 0 or self._reader.held > 0
+            is_plain_frame = first_byte == 0 or self.reader.held > 0
             if not is_plain_frame:
                 assert self._certificate is not None
                 self._begin_tls(self._certificate.context)
@@ -431,7 +432,7 @@ class WireSession:
                 self._check_name(self._called or "")
             self._send_hello()
         elif self.state is SessionState.AWAIT_TLS:  # with a secret or a token, the proofs come next
-            if self._reader.held:  # these bytes would be taken for the beginning of the encrypted stream
+            if self.reader.held:  # these bytes would be taken for the beginning of the encrypted stream
                 raise WireError("protocol", "the peer sent plain text instead of beginning TLS")
             # The proofs cover the acceptor's certificate.
             if self._called is None and self._certificate is not None:
@@ -452,20 +453,6 @@ class WireSession:
         self._certificate = certificate
         self._send_hello()
         self.state = SessionState.AWAIT_TLS
-
-    @property
-    def held(self) -> int:
-        """How many bytes of an incomplete message are buffered."""
-        return self._reader.held
-
-    @property
-    def arriving(self) -> int:
-        """The full size of the incomplete message, or 0 if there is none."""
-        return self._reader.expected
-
-    def forget(self) -> None:
-        """Discard the bytes of an incomplete message."""
-        self._reader.forget()
 
     def take_output(self) -> list[bytes]:
         """Return the frames that the session itself has generated. The caller must send them before any other
@@ -521,7 +508,7 @@ class WireSession:
         elif body != PING:  # the acceptor is in the state `AWAIT_PING`
             self._decode_handshake(body)  # raises the peer's reason if this is a refusal
             raise WireError("protocol", "the peer did not send the ping that ends the handshake")
-        self._reader.max_bytes = self._peers_max_frame_bytes()
+        self.reader.max_bytes = self._peers_max_frame_bytes()
         self.state = SessionState.OPEN
         return True
 

@@ -89,7 +89,7 @@ class DialedConnection(ProcessConnection):
     @property
     def arriving(self) -> int:
         """The size of the message of which only a part has arrived, or 0."""
-        return self._connection.session.arriving
+        return self._connection.session.reader.expected
 
     def progress(self) -> tuple[int, int]:
         """Return how many bytes have reached the other machine, and about how many have yet to."""

@@ -147,7 +147,7 @@ class TokenGate:
     def check_room(self, connection: SocketConnection, token_id: str) -> None:
         """Disconnect a process if the incomplete messages of its token use too much memory. Call this after a part of a
         message has arrived."""
-        if sum(each.session.held for each in self._processes.get(token_id, ())) > self._room:
+        if sum(each.session.reader.held for each in self._processes.get(token_id, ())) > self._room:
             self._traffic.fail(connection, "share", "the incomplete messages of its token take too much memory")
 
     def forget(self, connection: SocketConnection) -> None:

@@ -234,7 +234,7 @@ def test_incomplete_messages_are_limited_for_each_token(gate):
     for number, token in enumerate((TOKEN, other, TOKEN, TOKEN)):
         connection = gate.connect(holding(token))
         connection._traffic.queue(connection._connection, frame(bytes(5000))[:1000])
-        gate.net.run(lambda: gate.served[number]._connection.session.held)  # noqa: B023
+        gate.net.run(lambda: gate.served[number]._connection.session.reader.held)  # noqa: B023
     assert [each.dead for each in gate.served] == [False, False, False, True]
 
 

@@ -226,7 +226,7 @@ LITTLE = 1024 * 1024  # for all clients together: room for one large frame, and 
 def bytes_buffered(host: Host) -> int:
     """Return how many bytes the node holds for its connections, incoming and outgoing."""
     connections = [each for each in host.wire._connections.values() if not each.dead]
-    return sum(each.session.held + each.queued for each in connections)
+    return sum(each.session.reader.held + each.queued for each in connections)
 
 
 def push(net: Net, host: Host, client: RawClient, data: bytes) -> None:
