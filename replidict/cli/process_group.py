@@ -8,8 +8,8 @@ and other systems kill nothing.
 Rules:
 
 1. The command leads a new process group, so that one signal reaches most of its processes, as from a terminal.
-2. Its parent is a watchdog (`watchdog.py`), which kills all its descendants when this process dies, or when a deadline
-   passes. If the watchdog dies instead, this process adopts them and kills them.
+2. Its parent is a watchdog (`command_watchdog`), which kills all its descendants when this process dies, or when a
+   deadline passes. If the watchdog dies instead, this process adopts them and kills them.
 3. Only the foreground group may read from a terminal. The command becomes that group at once if both standard input and
    standard output are the terminal. Otherwise it has to try to use the terminal first, because another program of a
    pipeline, such as a pager, may need it.
@@ -30,10 +30,17 @@ from pathlib import Path
 
 import click
 
-from replidict.cli import watchdog
+from replidict.cli import command_watchdog
 
 if sys.platform != "win32":
-    from replidict.cli.watchdog import Process, adopt_orphans, descendants, give_terminal, kill, kill_descendants
+    from replidict.cli.command_watchdog import (
+        Process,
+        adopt_orphans,
+        descendants,
+        give_terminal,
+        kill,
+        kill_descendants,
+    )
 
 assert sys.platform != "win32"
 
@@ -89,7 +96,7 @@ class ProcessGroup:
         cleanup.callback(signal.signal, signal.SIGCHLD, previous_handler)
         cleanup.callback(self._end)
         try:
-            watchdog.receive(self._reports)
+            command_watchdog.receive(self._reports)
         except EOFError:
             raise ChildProcessError(0, "the watchdog of the command did not start", sys.executable) from None
 
@@ -219,12 +226,12 @@ class ProcessGroup:
 
     def _order(self, message: object) -> None:
         self._watchdog.send_signal(signal.SIGCONT)
-        watchdog.send(self._orders.fileno(), message)
+        command_watchdog.send(self._orders.fileno(), message)
 
     def _read_report(self) -> None:
         """Wait for the watchdog's next report, and note what it says about the command."""
         try:
-            report = watchdog.receive(self._reports)
+            report = command_watchdog.receive(self._reports)
         except EOFError:
             status = self._watchdog.wait()
             why = f"its watchdog process died with status {status}" if status else "the lock was not renewed in time"
@@ -273,13 +280,13 @@ def _start_watchdog(*pipes: int) -> subprocess.Popen[bytes]:
     """Start the watchdog with all inheritable descriptors, and hand its ends of the pipes over to it.
 
     Its command line names neither the package nor a virtual environment, so that `pkill -f replidict` misses it."""
-    program = "import os, sys; sys.path.append(os.environ['FOLDER']); import watchdog; watchdog.run()"
+    program = "import os, sys; sys.path.append(os.environ['FOLDER']); import command_watchdog; command_watchdog.run()"
     try:
         for pipe in pipes:
             os.set_inheritable(pipe, True)
         return subprocess.Popen(
             [os.path.realpath(sys.executable), "-IBS", "-c", program, *map(str, pipes)],
-            env=os.environ | {"FOLDER": os.path.dirname(os.path.abspath(watchdog.__file__))},
+            env=os.environ | {"FOLDER": os.path.dirname(os.path.abspath(command_watchdog.__file__))},
             close_fds=False,
             process_group=0,
         )

@@ -31,9 +31,9 @@ from replidict.local_copy.leases import HeldLeases
 from replidict.local_copy.proposals import Proposals
 from replidict.messages import copy_messages as msg
 from replidict.options import NO_NETWORK
+from replidict.runtime.node_watchdog import Stuck
 from replidict.runtime.poller import Poller
 from replidict.runtime.threads import Latch
-from replidict.runtime.watchdog import Stuck
 from replidict.status import Status
 from replidict.text import printable
 from replidict.transport.framing import FrameConnection, WireError

@@ -22,9 +22,9 @@ from replidict.local_copy.loop import LONGEST_PAUSE
 from replidict.messages import copy_messages as msg
 from replidict.options import Options
 from replidict.runtime.logging_thread import Logger
+from replidict.runtime.node_watchdog import Stuck, stuck_after
 from replidict.runtime.poller import make_poller
 from replidict.runtime.threads import clock
-from replidict.runtime.watchdog import Stuck, stuck_after
 from replidict.security import Security
 from replidict.signals import ignoring
 from replidict.status import Status

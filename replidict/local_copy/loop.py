@@ -23,10 +23,10 @@ from replidict.runtime.fork_hooks import pause_for_fork, using_sqlite
 from replidict.runtime.gil import throttled_interval
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import on_long_work
+from replidict.runtime.node_watchdog import Sample, sampler
 from replidict.runtime.operating_system import PipeEnd, pipe
 from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
 from replidict.runtime.threads import OWN_THREADS, OwnThread, clock, node_thread
-from replidict.runtime.watchdog import Sample, sampler
 from replidict.storage.lost_files import FilesLostError
 
 logger = Logger(__name__)

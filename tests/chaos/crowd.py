@@ -23,7 +23,7 @@ from typing import Any
 
 from replidict import ReplicatedDict
 from replidict.client import network_link, node_judge
-from replidict.runtime import gil_monitor, pauses, watchdog
+from replidict.runtime import gil_monitor, node_watchdog, pauses
 from tests.chaos.account import Account
 from tests.chaos.connected import Program
 from tests.support.internals import copy_of
@@ -37,7 +37,7 @@ IDLE_TIMERS = [
     (node_judge, "FAILOVER_AFTER"),
     (gil_monitor, "SAMPLE_EVERY"),
     (pauses, "SLEEP"),
-    (watchdog, "INTERVAL"),
+    (node_watchdog, "INTERVAL"),
 ]
 """What `slowdown` stretches in the clients. Otherwise, 1,500 idle clients alone keep two cores busy."""
 

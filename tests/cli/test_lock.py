@@ -558,12 +558,13 @@ def test_commands_never_overlap(tmp_path, start):
 
 def test_the_watchdog_needs_no_source(tmp_path):
     """The watchdog also starts from an installation that has only bytecode."""
-    from replidict.cli import watchdog
+    from replidict.cli import command_watchdog
 
-    compiled = py_compile.compile(watchdog.__file__, str(tmp_path / "watchdog.pyc"))
+    compiled = py_compile.compile(command_watchdog.__file__, str(tmp_path / "command_watchdog.pyc"))
     program = (
-        "from replidict.cli import process_group, watchdog\n"
-        f"watchdog.__file__ = {compiled!r}; watchdog.__loader__ = watchdog.__spec__ = None\n"
+        "from replidict.cli import process_group, command_watchdog\n"
+        f"command_watchdog.__file__ = {compiled!r}\n"
+        "command_watchdog.__loader__ = command_watchdog.__spec__ = None\n"
         "process_group.ProcessGroup().close()"
     )
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

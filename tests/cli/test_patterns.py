@@ -35,7 +35,7 @@ def test_a_group_that_is_repeated_possessively_is_atomic():
 
     # Parse each compiled pattern of each module, and collect what kinds of items are repeated possessively.
     for module in pkgutil.walk_packages(replidict.cli.__path__, "replidict.cli."):
-        if module.name.endswith((".watchdog", ".process_group")):  # they can't be imported on Windows
+        if module.name.endswith((".command_watchdog", ".process_group")):  # they can't be imported on Windows
             continue
         for value in vars(import_module(module.name)).values():
             for pattern in value.values() if isinstance(value, dict) else [value]:

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from replidict import OutcomeUnknown, ReplicatedDict, StorageError
-from replidict.runtime.watchdog import INTERVAL, Sample, Watchdog
+from replidict.runtime.node_watchdog import INTERVAL, Sample, Watchdog
 from tests.support.clusters import timeouts_begin_when, wait_until
 from tests.support.hanging_disk import hanging_commit, hurry_watchdog
 from tests.support.http import client_of
@@ -66,7 +66,7 @@ def test_what_counts_as_stuck(situation, verdict):
 @pytest.mark.parametrize(("platform", "stays_stuck"), [("linux", False), ("darwin", True)])
 def test_only_its_own_work_ends_the_report_of_a_stuck_thread(monkeypatch, platform, stays_stuck):
     """Outside Linux, the processor time is that of the whole process, and may be that of a health check."""
-    monkeypatch.setattr("replidict.runtime.watchdog.sys", SimpleNamespace(platform=platform))
+    monkeypatch.setattr("replidict.runtime.node_watchdog.sys", SimpleNamespace(platform=platform))
     used = 0.0
     watchdog = Watchdog("node", 5.0, lambda: Sample("commit", "f", True, used, used), 0.0)
     verdicts = [watchdog.check(0, check * INTERVAL) for check in range(20)]
@@ -117,7 +117,7 @@ def test_a_silent_node_process_is_reported(tmp_path, caplog, monkeypatch):
     """If the node process is suspended, an attached process reports it as silent, without blaming the disk, and
     recovers when the node continues.
     """
-    monkeypatch.setattr("replidict.runtime.watchdog.STUCK_AFTER", 2.0)
+    monkeypatch.setattr("replidict.runtime.node_watchdog.STUCK_AFTER", 2.0)
     with open_shared(tmp_path / "d") as d:
         d["k"] = 1
         node = node_pid(tmp_path / "d")

@@ -3,17 +3,17 @@
 import threading
 from contextlib import contextmanager
 
-from replidict.runtime import watchdog
+from replidict.runtime import node_watchdog
 from replidict.storage.high_water_mark import HighWaterMark
 from tests.support.internals import copy_of
 
 
 def hurry_watchdog(set_attribute=setattr):
     """Have nodes that are opened from now on count as stuck after a second."""
-    set_attribute(watchdog, "INTERVAL", 0.1)
-    set_attribute(watchdog, "LOOK_AFTER", 0.3)
-    set_attribute(watchdog, "STUCK_AFTER", 1.0)
-    set_attribute(watchdog, "STUCK_ELECTIONS", 0)
+    set_attribute(node_watchdog, "INTERVAL", 0.1)
+    set_attribute(node_watchdog, "LOOK_AFTER", 0.3)
+    set_attribute(node_watchdog, "STUCK_AFTER", 1.0)
+    set_attribute(node_watchdog, "STUCK_ELECTIONS", 0)
 
 
 @contextmanager
