@@ -292,6 +292,7 @@ def test_a_file_may_have_only_keys():
         ("Prices\nskus;name\na;1\n", "no column 'sku'. It has 'skus', 'name'"),
         ("sku name\na 1\n", "It has 'sku name'. Commas, semicolons, tabs or bars must separate"),
         ("sku,a;sku\n1,2\n", "line 1: the separator could be ',' or ';': add a first line such as sep=,"),
+        ("sku\ta|sku\n1\t2\n", "add a first line such as sep= followed by a tab"),
         ("id,kind\n1,tea\n2,sku\n3,mug\n", "line 2: the key's column is named only on line 3"),
         ("sku,a,a\n1,2,3\n", "line 1: 2 columns are named 'a'"),
         ('sku\ta\n1\t"Hello\n2\tTea\n3\t12"\n', "line 2: a quote opens a cell that ends on line 4"),
