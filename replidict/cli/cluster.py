@@ -55,7 +55,7 @@ def _status_fields(node: Status, asked_address: str) -> Iterator[tuple[str, obje
     yield "node", f"{node.address or asked_address} ({node.node_id})"
     yield "cluster", node.cluster_id or f"none yet: waiting for {node.waiting_for}"
     if node.other_cluster:
-        yield "", _other_cluster(node)
+        yield "", _describe_other_cluster(node)
     yield "role", node.role
     if node.read_only:
         yield "read-only", node.read_only
@@ -67,7 +67,7 @@ def _status_fields(node: Status, asked_address: str) -> Iterator[tuple[str, obje
     yield "applied", f"up to log entry {node.applied_index}"
     yield "content", describe_content(node.keys, node.revision)
     if node.max_dict_bytes:
-        yield "size", _fullness(node.dict_bytes, node.max_dict_bytes)
+        yield "size", _describe_fullness(node.dict_bytes, node.max_dict_bytes)
     yield from _cluster_fields(node)
     yield from _local_fields(node)
 
@@ -75,7 +75,7 @@ def _status_fields(node: Status, asked_address: str) -> Iterator[tuple[str, obje
 def _cluster_fields(node: Status) -> Iterator[tuple[str, object]]:
     peers = [address if address in node.connected else f"{address} (no connection)" for address in node.peers]
     yield "others", ", ".join(peers) or None
-    yield "tolerates", _failures(node.failure_tolerance)
+    yield "tolerates", _describe_failures(node.failure_tolerance)
     if node.voter_count:
         yield "voter count", node.voter_count
         yield "standbys", ", ".join(node.standbys) or None
@@ -100,30 +100,30 @@ def _local_fields(node: Status) -> Iterator[tuple[str, object]]:
     if node.leader_priority != 1:
         yield "priority", node.leader_priority
     if node.room_bytes is not None:
-        yield "room", _room(node.room_bytes)
+        yield "room", _describe_room(node.room_bytes)
     if node.archive_lag is not None:
-        yield "archive", _lag(node.archive_lag)
+        yield "archive", _describe_lag(node.archive_lag)
     if node.certificate_ends:
         yield "certificate", f"expires on {local_time(node.certificate_ends)}"
 
 
-def _failures(count: int) -> str:
+def _describe_failures(count: int) -> str:
     return counted(count, "failure") if count else "no failure"
 
 
-def _lag(seconds: float) -> str:
+def _describe_lag(seconds: float) -> str:
     return f"{seconds:.1f} s behind" if seconds else "up to date"
 
 
-def _other_cluster(node: Status) -> str:
+def _describe_other_cluster(node: Status) -> str:
     return f"a second cluster was found at {printable(', '.join(node.other_cluster))}: see the log of {node.address}"
 
 
-def _fullness(used: int, limit: int) -> str:
+def _describe_fullness(used: int, limit: int) -> str:
     return f"{size(used)} of at most {size(limit)} ({100 * used // limit}%)"
 
 
-def _room(count: int) -> str:
+def _describe_room(count: int) -> str:
     return size(count) if count > 0 else "none: the disk is full. Delete keys, or make room on it"
 
 
@@ -176,7 +176,7 @@ def _print_members(node: Status, answer: msg.MembersAnswer) -> None:
     for address, (seconds, ago) in answer.delays.items():
         click.echo(f"{address} or its link was slow {ago:.0f} s ago: a message went unanswered for {seconds:.1f} s")
     if node.other_cluster:
-        click.echo(_other_cluster(node))
+        click.echo(_describe_other_cluster(node))
     for change in node.member_changes:
         click.echo(f"{local_time(change.at)}  {printable(change.reason)}")
 

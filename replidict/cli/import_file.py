@@ -67,7 +67,7 @@ class Checked:
         progress. Raises `InvalidFile`."""
         self._db.execute("BEGIN")
         for entry in entries:
-            key, value = _encoded(entry, prefix, limits)
+            key, value = _encode_entry(entry, prefix, limits)
             if entry.ttl is not None and entry.ttl <= self._seconds_since(entry.exported_at):
                 self.expired += 1
                 continue
@@ -141,7 +141,7 @@ class Checked:
             yield msg.EncodedEntry(key, value, ttl, job, wall_ms)
 
 
-def _encoded(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tuple[bytes, bytes]:
+def _encode_entry(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tuple[bytes, bytes]:
     """Encode a key and its value. Raises `InvalidFile` if the node could not store them."""
     if prefix and type(entry.key) is not str:
         raise InvalidFile(f"the key {brief(entry.key)} is not a str, so it can't have a prefix", entry.line)
@@ -152,7 +152,7 @@ def _encoded(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tuple[b
         raise InvalidFile(f"{brief(key)}: {error}", entry.line) from error
 
 
-def _encoding(name: str) -> str:
+def _check_encoding(name: str) -> str:
     try:
         io.TextIOWrapper(io.BytesIO(), name)  # unlike `codecs.lookup`, this refuses codecs such as base64
     except (LookupError, ValueError):
@@ -169,7 +169,9 @@ def _encoding(name: str) -> str:
 )  # fmt: skip
 @click.option("--key", type=utf8, metavar="COLUMN", help="The keys' column in CSV, TSV or JSON records.")
 @click.option("--table", type=utf8, metavar="NAME", help="Read this table of a SQLite file.")
-@click.option("--encoding", type=_encoding, metavar="NAME", help="The file's encoding, such as cp1252, if not Unicode.")
+@click.option(
+    "--encoding", type=_check_encoding, metavar="NAME", help="The file's encoding, such as cp1252, if not Unicode."
+)
 @click.option(
     "--leased", type=click.Choice(["keep", "skip"]), metavar="keep|skip",
     help="What to do with keys that have a lease in etcd.",
@@ -207,12 +209,12 @@ def import_file(
         try:
             if is_table:
                 with open_table(Path(file), table, key) as source, long_ints():
-                    _check(checked.add(source.entries(text_keys=bool(prefix)), prefix, limits), source.done)
+                    _check_file(checked.add(source.entries(text_keys=bool(prefix)), prefix, limits), source.done)
             else:
                 with click.open_file(file, "rb") as stream, long_ints():
                     how = Reading(file, file_format, key, text_keys=bool(prefix), leased=leased)
                     entries = read_entries(read_chunks(stream, encoding), longest_entry(limits), how)
-                    _check(checked.add(entries, prefix, limits), _position_in(stream))
+                    _check_file(checked.add(entries, prefix, limits), _position_in(stream))
         except MemoryError as error:
             raise Failure(f"{name}: not enough memory to read it: split it. Nothing was changed") from error
         except InvalidFile as error:
@@ -222,7 +224,7 @@ def import_file(
         with connect() as client, unknown_if_interrupted(client):
             _check_on_node(client, checked)
             with node.open_dict() as d, reporting_evictions(d, "import", checked.has_key_under, node.timeout):
-                revision = _write(client, checked)
+                revision = _write_entries(client, checked)
             if checked.expired:
                 hint(
                     f"{counted(checked.expired, 'key has', 'keys have')} expired since the export. To import such "
@@ -241,7 +243,7 @@ def _position_in(file: IO[bytes]) -> Callable[[], float] | None:
     return None
 
 
-def _check(steps: Iterator[None], done: Callable[[], float] | None) -> None:
+def _check_file(steps: Iterator[None], done: Callable[[], float] | None) -> None:
     """Run `Checked.add`, and show its progress if that is known. Raises `InvalidFile` if something is wrong with the
     file, or `sqlite3.Error` if the entries can't be stored in a temporary file."""
     with progress("Checking", hidden=done is None) as show:
@@ -261,7 +263,7 @@ def _check_on_node(client: Client, checked: Checked) -> None:
         client.request(msg.CheckEntriesRequest, msg.encode_entries(batch))
 
 
-def _write(client: Client, checked: Checked) -> int:
+def _write_entries(client: Client, checked: Checked) -> int:
     """Write all entries, and return the revision of the last write. If a write fails, the error says how many entries
     were written before it."""
     revision = 0

@@ -65,21 +65,21 @@ def jobs(
     hint_at_prefix(prefix)
     with node.connector()() as client, unknown_if_interrupted(client):
         if retry is not None:
-            _change(client, prefix, retry, "retry", as_json)
+            _change_job(client, prefix, retry, "retry", as_json)
         elif cancel is not None:
-            _change(client, prefix, cancel, "cancel", as_json)
+            _change_job(client, prefix, cancel, "cancel", as_json)
         else:
-            _list(client, prefix, state, as_json)
+            _list_jobs(client, prefix, state, as_json)
 
 
 def _print_queues(queues: dict[str, JobCounts], as_json: bool) -> None:
     if as_json:
         print_json({"queues": [{"prefix": prefix, **counts._asdict()} for prefix, counts in queues.items()]})
     else:
-        print_table(["queue", *JobCounts._fields], [(_text(prefix), *counts) for prefix, counts in queues.items()])
+        print_table(["queue", *JobCounts._fields], [(_cell(prefix), *counts) for prefix, counts in queues.items()])
 
 
-def _change(client: Client, prefix: str, number: int, change: Literal["retry", "cancel"], as_json: bool) -> None:
+def _change_job(client: Client, prefix: str, number: int, change: Literal["retry", "cancel"], as_json: bool) -> None:
     done = client.request(msg.ChangeJobRequest, prefix, number, change).held
     if done or as_json:
         outcome = "is waiting again" if change == "retry" else "is cancelled"
@@ -90,26 +90,26 @@ def _change(client: Client, prefix: str, number: int, change: Literal["retry", "
         raise Failure(f"the queue {prefix!r} has no {kind} {number}")
 
 
-def _list(client: Client, prefix: str, state: JobState | None, as_json: bool) -> None:
+def _list_jobs(client: Client, prefix: str, state: JobState | None, as_json: bool) -> None:
     """Print the jobs of a queue, or those in one state. Without `state`, also print its schedules."""
     listed_jobs = [*_jobs_of(client, prefix, state)]
-    schedules = _schedules(client, prefix) if state is None else []
+    schedules = _read_schedules(client, prefix) if state is None else []
     if not listed_jobs and not schedules:
         _hint_at_queues(client, prefix)
     if as_json:
-        result: dict[str, object] = {"jobs": [_for_scripts(*each) for each in listed_jobs]}
+        result: dict[str, object] = {"jobs": [_job_as_json(*each) for each in listed_jobs]}
         if state is None:
             result["schedules"] = schedules
         print_json(result)
         return
     rows = [
-        (number, job.state, job.attempts, job.priority, _text(job.unique), value_cell(value, 40), _text(job.error))
+        (number, job.state, job.attempts, job.priority, _cell(job.unique), value_cell(value, 40), _cell(job.error))
         for number, value, job in listed_jobs
     ]
     print_table(["number", "state", "attempts", "priority", "unique", "value", "error"], rows)
     if schedules:
         click.echo()
-        print_table(["schedule", "when", "last", "next"], [[*map(_text, each.values())] for each in schedules])
+        print_table(["schedule", "when", "last", "next"], [[*map(_cell, each.values())] for each in schedules])
 
 
 def _jobs_of(client: Client, prefix: str, state: JobState | None) -> Iterator[tuple[int, bytes, msg.JobDetails]]:
@@ -120,7 +120,7 @@ def _jobs_of(client: Client, prefix: str, state: JobState | None) -> Iterator[tu
             yield number, entry.value or b"", entry.job or msg.JobDetails()
 
 
-def _schedules(client: Client, prefix: str) -> list[dict[str, str | None]]:
+def _read_schedules(client: Client, prefix: str) -> list[dict[str, str | None]]:
     """Describe the schedules. Each record is read by itself, because a listing can't tell a value that fails to
     decode from the record of a custom codec."""
     records_prefix = records_of(prefix)
@@ -148,11 +148,12 @@ def _hint_at_queues(client: Client, prefix: str) -> None:
         click.echo(f"Hint: there is no queue {brief(prefix)}. {known}.", err=True)
 
 
-def _for_scripts(number: int, value: bytes, job: msg.JobDetails) -> dict[str, object]:
+def _job_as_json(number: int, value: bytes, job: msg.JobDetails) -> dict[str, object]:
     """Return the fields of `JobInfo`. If the value can't be shown, it is null, and `unshown` says why."""
     fields = {"number": number, **json_field("value", value)}
     return fields | {name: getattr(job, name) for name in ("state", "attempts", "priority", "unique", "error")}
 
 
-def _text(text: str | None) -> str | None:
+def _cell(text: str | None) -> str | None:
+    """Make a text safe and short enough for a table."""
     return None if text is None else shortened(shown(text), 200)

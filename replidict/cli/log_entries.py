@@ -32,7 +32,7 @@ def described(command: bytes) -> str:
         case cmd.OpenSession():
             return "a session begins"
         case cmd.Batch(operations=operations):
-            return _first_few(operations, _operation, "; ") or "no writes"
+            return _first_few(operations, _describe_operation, "; ") or "no writes"
         case cmd.Configuration(voters=voters, learners=learners):
             return f"voters {' '.join(voters)}" + (f", learners {' '.join(learners)}" if learners else "")
         case cmd.RaiseLevel(level=level):
@@ -43,21 +43,21 @@ def described(command: bytes) -> str:
             return f"the cluster's clock shows {milliseconds / 1000:.3f} s"
 
 
-def _operation(operation: cmd.Part) -> str:
+def _describe_operation(operation: cmd.Part) -> str:
     """Describe one write of a batch. Most operations have a template for that in `traits.words`."""
     fields = msgspec.structs.asdict(operation)
-    words = operation.traits.words.format_map({name: _field(name, value) for name, value in fields.items()})
+    words = operation.traits.words.format_map({name: _describe_field(name, value) for name, value in fields.items()})
     match operation:
         case cmd.Remove(last=True):
-            return f"popitem {_field('key', operation.key)} if at revision {operation.revision}"
+            return f"popitem {_describe_field('key', operation.key)} if at revision {operation.revision}"
         case cmd.Take(key=None):
             return "popitem"
         case cmd.Expire(ttl_ms=None):
-            return f"expire {_field('key', operation.key)} never"
+            return f"expire {_describe_field('key', operation.key)} never"
         case cmd.DatedAdd(ttl_ms=int()) | cmd.DatedIncrement(ttl_ms=int()):
-            return f"{words}, for {_field('ttl_ms', operation.ttl_ms)} if new"
+            return f"{words}, for {_describe_field('ttl_ms', operation.ttl_ms)} if new"
         case cmd.Expiring(ttl_ms=ttl_ms, lease=lease):
-            for_how_long = "" if ttl_ms is None else f" for {_field('ttl_ms', ttl_ms)}"
+            for_how_long = "" if ttl_ms is None else f" for {_describe_field('ttl_ms', ttl_ms)}"
             return words + for_how_long + ("" if lease is None else f" with lease {lease}")
         case cmd.Transact():
             conditions = _conditions(operation)
@@ -70,7 +70,7 @@ def _conditions(transaction: cmd.Transact) -> list[str]:
     conditions = []
     for key, revision in transaction.checks:
         state = "absent" if revision is None else f"at revision {revision}"
-        conditions.append(f"{_field('key', key)} {state}")
+        conditions.append(f"{_describe_field('key', key)} {state}")
     if transaction.whole is not None:  # it has read the whole dict
         conditions.append(f"all at revision {transaction.whole}")
     if isinstance(transaction, cmd.TransactUnder):
@@ -81,7 +81,7 @@ def _conditions(transaction: cmd.Transact) -> list[str]:
             where = f"under {literal(key_range.prefix)}{start}{end}"
             conditions.append(f"{count} {noun_for(count, 'key')} {where} up to revision {highest_revision}")
     if isinstance(transaction, cmd.TransactWithExpiries):
-        conditions += [f"{_field('key', key)} with the same ttl" for key, _, _ in transaction.expiries]
+        conditions += [f"{_describe_field('key', key)} with the same ttl" for key, _, _ in transaction.expiries]
     return conditions
 
 
@@ -90,14 +90,14 @@ def _first_few(items: Sequence[T], words: Callable[[T], str], between: str = ", 
     return between.join(map(words, items[:SHOWN])) + (f"{between}and {more} more" if more > 0 else "")
 
 
-def _field(name: str, value: Any) -> str:
+def _describe_field(name: str, value: Any) -> str:
     """Describe the value of the field `name` of an operation."""
     if name == "operation":
-        return _operation(value)
+        return _describe_operation(value)
     if name == "writes":
-        return _first_few(value, _operation) or "no writes"
+        return _first_few(value, _describe_operation) or "no writes"
     if name == "items":
-        return _first_few(value, _item)
+        return _first_few(value, _describe_item)
     if isinstance(value, bytes):
         decode = decode_key if name == "key" else DEFAULT_CODEC.decode
         try:
@@ -111,6 +111,6 @@ def _field(name: str, value: Any) -> str:
     return shortened(literal(value))
 
 
-def _item(item: tuple[bytes, bytes]) -> str:
+def _describe_item(item: tuple[bytes, bytes]) -> str:
     key, value = item
-    return f"{_field('key', key)} = {_field('value', value)}"
+    return f"{_describe_field('key', key)} = {_describe_field('value', value)}"

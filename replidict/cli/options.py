@@ -148,8 +148,8 @@ def protected(command: Callable[..., None]) -> Callable[..., None]:
         if token is not None:
             command(protection=Protection(tls=None, secret=None, insecure=False, token=token), **rest)
             return
-        tls = _tls(cert, cert_key, ca, names)
-        secret = _secret(secret_files)
+        tls = _tls_of(cert, cert_key, ca, names)
+        secret = _read_secrets(secret_files)
         command(protection=Protection(tls=tls, secret=secret, insecure=insecure), **rest)
 
     return wrapped
@@ -167,7 +167,7 @@ def _protection_in(url: dict[str, Any]) -> Protection | None:
     return None
 
 
-def _secret(files: tuple[Path, ...]) -> Secret | None:
+def _read_secrets(files: tuple[Path, ...]) -> Secret | None:
     """Return the secrets from `files` or, if there are none, the one in the environment variable REPLIDICT_SECRET."""
     if files:
         return [_read_secret(file) for file in files]
@@ -190,13 +190,13 @@ def _token_in_use(file: Path | None) -> str | None:
     credentials, the token is used, because it allows less."""
     source = click.get_current_context().get_parameter_source
     if ParameterSource.COMMANDLINE not in (source("secret_files"), source("cert")):
-        return _token(file)
+        return _read_token(file)
     if source("token_file") is ParameterSource.COMMANDLINE:
         raise click.UsageError("give only one of --token-file, --secret-file and --cert")
     return None
 
 
-def _token(file: Path | None) -> str | None:
+def _read_token(file: Path | None) -> str | None:
     """Return the token from `file` or, if that is None, from the environment variable REPLIDICT_TOKEN."""
     if file is None:
         if not (text := os.environ.get("REPLIDICT_TOKEN")):
@@ -217,7 +217,7 @@ def _token(file: Path | None) -> str | None:
     return text
 
 
-def _tls(cert: Path | None, key: Path | None, ca: Path | None, names: tuple[str, ...]) -> TLS | None:
+def _tls_of(cert: Path | None, key: Path | None, ca: Path | None, names: tuple[str, ...]) -> TLS | None:
     if cert is None and key is None and ca is None and not names:
         return None
     if cert is None or key is None or ca is None:

@@ -32,16 +32,6 @@ import click
 
 from replidict.cli import command_watchdog
 
-if sys.platform != "win32":
-    from replidict.cli.command_watchdog import (
-        Process,
-        adopt_orphans,
-        descendants,
-        give_terminal,
-        kill,
-        kill_descendants,
-    )
-
 assert sys.platform != "win32"
 
 FOR_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
@@ -77,12 +67,12 @@ class ProcessGroup:
 
     def _adopt_orphans(self, cleanup: ExitStack) -> None:
         """Have the command's processes become children of this one if the watchdog dies (rule 2)."""
-        self._can_list_descendants = adopt_orphans()
-        cleanup.callback(adopt_orphans, False)
+        self._can_list_descendants = command_watchdog.adopt_orphans()
+        cleanup.callback(command_watchdog.adopt_orphans, False)
         # After `exec replidict`, this process may have children of the shell, such as a `tee` for its output.
         self._other_children: set[int] = set()
         if self._can_list_descendants:
-            self._other_children = {each.pid for each in descendants(os.getpid())}
+            self._other_children = {each.pid for each in command_watchdog.descendants(os.getpid())}
 
     def _set_up_watchdog(self, cleanup: ExitStack) -> None:
         """Start the watchdog with a pipe in each direction, and wait until it is ready."""
@@ -122,7 +112,7 @@ class ProcessGroup:
         """Send a signal to the command's process group. Returns False if it is empty."""
         self._has_sent_sigint |= number == signal.SIGINT
         if self._command_pid and not self._is_group_gone:
-            if kill(-self._command_pid, number):
+            if command_watchdog.kill(-self._command_pid, number):
                 return True
             self._is_group_gone = self._status is not None  # from now on, the id may be reused
         return False
@@ -135,7 +125,9 @@ class ProcessGroup:
         processes = [each for each in self._living() if daemons or each.session == os.getsid(0)]
         # A group with only zombies accepts the signal, too, so also look for a living member.
         group_reached = self.send(number) and any(each.group == self._command_pid for each in processes)
-        others_reached = [kill(each.pid, number) for each in processes if each.group != self._command_pid]
+        others_reached = [
+            command_watchdog.kill(each.pid, number) for each in processes if each.group != self._command_pid
+        ]
         return group_reached or any(others_reached)
 
     def terminate(self) -> bool:
@@ -154,9 +146,9 @@ class ProcessGroup:
             return self.send(0)
         return any(each.pid in self._terminated_pids for each in self._living())
 
-    def _living(self) -> list[Process]:
+    def _living(self) -> list[command_watchdog.Process]:
         root = self._watchdog.pid if self._watchdog.poll() is None else os.getpid()
-        return [each for each in descendants(root, self._other_children) if each.is_alive]
+        return [each for each in command_watchdog.descendants(root, self._other_children) if each.is_alive]
 
     @property
     def was_interrupted(self) -> bool:
@@ -193,7 +185,7 @@ class ProcessGroup:
             self.send(signal.SIGSTOP)  # some processes of the group may ignore the first signal
             _stop_until_continued(stop_signal, with_job=uses_terminal)  # the terminal's signals are for the whole job
         if uses_terminal and self._is_foreground(os.getpgrp()):
-            give_terminal(self._command_pid)
+            command_watchdog.give_terminal(self._command_pid)
         if may_continue():
             self.send(signal.SIGCONT)
 
@@ -221,7 +213,7 @@ class ProcessGroup:
         if not has_finished_killing and not self._spares_daemons:
             self.send(signal.SIGKILL)
             if self._can_list_descendants:
-                kill_descendants(self._other_children)
+                command_watchdog.kill_descendants(self._other_children)
         self._ended_with_terminal = self._take_terminal_back()
 
     def _order(self, message: object) -> None:
@@ -256,7 +248,7 @@ class ProcessGroup:
         """If the command has the terminal, take it back and return True."""
         had_terminal = self._command_pid != 0 and self._is_foreground(self._command_pid)
         if had_terminal:
-            give_terminal(os.getpgrp())
+            command_watchdog.give_terminal(os.getpgrp())
         return had_terminal
 
 

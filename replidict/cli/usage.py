@@ -50,9 +50,9 @@ def _print_usage(prefix: str, groups: Sequence[Usage], quotas: list[Quota]) -> N
     rows = []
     for group in groups[:ROWS_MAX]:
         is_whole = group.prefix != prefix or len(groups) == 1  # the row of `prefix` lacks the keys of the other rows
-        name = _named(group.prefix) + ("" if is_whole else " (other keys)")
+        name = _prefix_cell(group.prefix) + ("" if is_whole else " (other keys)")
         share = f"{group.used_bytes / total:.0%}"
-        rows.append((name, group.keys, size(group.used_bytes), share, _limit(quotas, group.prefix, is_whole)))
+        rows.append((name, group.keys, size(group.used_bytes), share, _quota_cell(quotas, group.prefix, is_whole)))
     print_table(["prefix", "keys", "size", "share", "quota"], rows)
     if hidden_groups := groups[ROWS_MAX:]:
         keys = sum(each.keys for each in hidden_groups)
@@ -62,11 +62,11 @@ def _print_usage(prefix: str, groups: Sequence[Usage], quotas: list[Quota]) -> N
         )
 
 
-def _named(prefix: str) -> str:
+def _prefix_cell(prefix: str) -> str:
     return shortened(shown(prefix, as_literal=not prefix or " " in prefix), 80)
 
 
-def _limit(quotas: list[Quota], prefix: str, is_whole: bool) -> str:
+def _quota_cell(quotas: list[Quota], prefix: str, is_whole: bool) -> str:
     """Return the cell "quota" for the table's row of `prefix`. `is_whole` says whether that row counts all keys with
     the prefix.
 
@@ -78,10 +78,10 @@ def _limit(quotas: list[Quota], prefix: str, is_whole: bool) -> str:
         longer_prefixes = [each.prefix for each in quotas if is_whole and each.prefix.startswith(prefix)]
         if len(longer_prefixes) > 1:
             return f"on {len(longer_prefixes):,} longer prefixes"
-        return f"on {_named(longer_prefixes[0])}" if longer_prefixes else "-"
+        return f"on {_prefix_cell(longer_prefixes[0])}" if longer_prefixes else "-"
     quota = max(covering, key=lambda each: len(each.prefix))
     if quota.prefix != prefix or not is_whole:
-        return f"under {_named(quota.prefix)}"
+        return f"under {_prefix_cell(quota.prefix)}"
     return size(quota.max_bytes) + (", evicts" if quota.evict else "")
 
 
@@ -113,7 +113,7 @@ def clients(connect: Callable[..., Client], as_json: bool) -> None:
     if as_json:
         print_json({"clients": [*map(dataclasses.asdict, programs)], "missing": missing})
     else:
-        rows = [(shown(one.name), one.node, one.release, _access(one), one.reads, one.writes) for one in programs]
+        rows = [(shown(one.name), one.node, one.release, _access_cell(one), one.reads, one.writes) for one in programs]
         print_table(["program", "node", "release", "access", "reads", "writes"], rows)
     if missing:
         raise Failure(f"the list is incomplete, because {counted(len(missing), 'member')} can't be asked", NO_ANSWER)
@@ -137,7 +137,7 @@ def _ask_all_members(connect: Callable[..., Client]) -> dict[str, Future[list[Pr
             return {address: pool.submit(ask, address) for address in addresses}
 
 
-def _access(program: ProgramInfo) -> str:
+def _access_cell(program: ProgramInfo) -> str:
     if program.token is not None:
         return f"token {shown(program.token)}"
     return "old secret" if program.old_secret else "full"

@@ -394,7 +394,7 @@ def program_name() -> str:
     return printable(f"{socket.gethostname()}:{os.getpid()} {program}")
 
 
-def decoded(decode: Callable[[Body], Decoded], body: Body) -> Decoded:
+def decode_with(decode: Callable[[Body], Decoded], body: Body) -> Decoded:
     """Decode a message from the node. Raises `WireError` if it is invalid."""
     try:
         return decode(body)

@@ -14,7 +14,7 @@ from pathlib import Path
 from msgspec.structs import replace as replace_fields
 from typing_extensions import override
 
-from replidict.client.link import NodeLink, decoded
+from replidict.client.link import NodeLink, decode_with
 from replidict.client.rpc import Client, UnreachableError
 from replidict.errors import ReplidictError, StorageError, WrongRelease
 from replidict.fsm.state_machine import StateMachine
@@ -200,7 +200,7 @@ class LocalLink(NodeLink):
 
     def _on_message(self, body: bytearray) -> None:
         """Handle a message from the node. Those that don't concern the link itself are passed to the copy."""
-        message: msg.FromNode = decoded(msg.decode_from_node, body)
+        message: msg.FromNode = decode_with(msg.decode_from_node, body)
         self._silence = 0.0
         match message:
             case msg.Logged(name, level, text):

@@ -33,7 +33,7 @@ import msgspec
 from typing_extensions import override
 
 from replidict.client.eras import Eras
-from replidict.client.link import NodeLink, decoded, program_name
+from replidict.client.link import NodeLink, decode_with, program_name
 from replidict.client.node_judge import PROMPT, NodeJudge, Verdict
 from replidict.client.node_search import AVOID_AFTER_RETURN, AVOID_IF_SLOW, Host, NodeSearch
 from replidict.client.side_connection import SideConnection
@@ -372,7 +372,7 @@ class NetworkLink(NodeLink):
 
     def _on_message(self, body: bytearray) -> None:
         """Handle a message from the node. Those that don't concern the link itself are passed to the copy."""
-        message: msg.ToConnected = decoded(msg.decode_to_connected, body)
+        message: msg.ToConnected = decode_with(msg.decode_to_connected, body)
         match message:
             case msg.Pong():
                 self._pong = message
@@ -405,7 +405,7 @@ class NetworkLink(NodeLink):
         self._old_secret = is_old
 
     def _on_side_message(self, body: bytearray) -> None:
-        message: msg.ToConnected = decoded(msg.decode_to_connected, body)
+        message: msg.ToConnected = decode_with(msg.decode_to_connected, body)
         if isinstance(message, msg.Pong):
             self._judge.on_side_pong(message, self.clock())
             self._check_if_node_is_current(self.post_urgently)

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 
-from replidict.client.link import decoded
+from replidict.client.link import decode_with
 from replidict.client.node_health import NodeHealth
 from replidict.client.node_judge import PROMPT
 from replidict.client.node_search import ATTEMPT_TIMEOUT, Host, NodeSearch
@@ -68,7 +68,7 @@ class _Probe:
 
     def _on_message(self, body: bytearray) -> None:
         """Handle a message from the probed node. Raises `WireError`, which ends the probe, if the node is unfit."""
-        match message := decoded(msg.decode_to_connected, body):
+        match message := decode_with(msg.decode_to_connected, body):
             case msg.AttachRefused(why) | msg.TokenEnded(why):
                 raise WireError("refused", why)
             case msg.NodeStatus(route=None):

@@ -343,21 +343,21 @@ def crowded_out(connections: Iterable[SocketConnection]) -> SocketConnection | N
     waiting = unauthenticated(connections)
     if len(waiting) < UNAUTHENTICATED_MAX:
         return None
-    [(busiest_host, _)] = Counter(_host(each.remote) for each in waiting).most_common(1)
-    of_host = [each for each in waiting if _host(each.remote) == busiest_host]
-    least_progress = min(map(_progress, of_host))
-    slowest = [each for each in of_host if _progress(each) == least_progress]
+    [(busiest_host, _)] = Counter(_host_of(each.remote) for each in waiting).most_common(1)
+    of_host = [each for each in waiting if _host_of(each.remote) == busiest_host]
+    least_progress = min(map(_handshake_progress, of_host))
+    slowest = [each for each in of_host if _handshake_progress(each) == least_progress]
     return random.SystemRandom().choice(slowest)  # `random.choice` would change the program's random numbers
 
 
-def _progress(connection: SocketConnection) -> tuple[int, bool]:
+def _handshake_progress(connection: SocketConnection) -> tuple[int, bool]:
     """Return how far the handshake has progressed: the session's state, and whether the other side has sent anything.
     The state alone is not enough, because in TLS mode it does not change during the TLS handshake."""
     return 0 if connection.parting else connection.session.state.value, connection.session.heard
 
 
 @lru_cache(2 * UNAUTHENTICATED_MAX)
-def _host(remote: str) -> str:
+def _host_of(remote: str) -> str:
     if ":" not in remote:
         return remote
     address = ipaddress.IPv6Address(remote.partition("%")[0])  # without the interface of a link-local address

@@ -85,7 +85,7 @@ class Pair:
         """Whether this side has the greater address."""
         return self._me > self.address
 
-    def is_at(self, address: str) -> None:
+    def move_to(self, address: str) -> None:
         """Call the peer at this address from now on."""
         if address != self.address:
             self.address = address
@@ -101,14 +101,14 @@ class Pair:
             return False
         return self.greater or now >= self._changed_at + MISSED_CALL
 
-    def crossed(self, now: float) -> bool:
+    def is_crossed(self, now: float) -> bool:
         """Whether to refuse a connection from the peer, because this side has only just opened its own."""
         is_outgoing = self.live is not None and self.live.called is not None
         return self.greater and is_outgoing and now < self._changed_at + MISSED_CALL
 
-    def opened(self, connection: SocketConnection, address: str, now: float) -> None:
+    def on_opened(self, connection: SocketConnection, address: str, now: float) -> None:
         """Use this connection from now on, because both sides have accepted each other."""
-        self.is_at(address)
+        self.move_to(address)
         self.live = connection
         self.calling = None
         self.coming = None
@@ -120,7 +120,7 @@ class Pair:
         self._missed_since = inf
         self.why_failed = ""
 
-    def lost(self, now: float, why: str) -> bool:
+    def on_lost(self, now: float, why: str) -> bool:
         """Record that the connection was lost. Returns whether it had lasted for less than `MISSED_CALL` seconds."""
         was_brief = now < self._changed_at + MISSED_CALL
         self.live = None
@@ -136,7 +136,7 @@ class Pair:
         lost = f"the connection ended {now - self._changed_at:.0f} s ago: {self._why_lost}"
         return f"{lost}; since then: {self.why_failed}" if self.why_failed else lost
 
-    def unreachable(self, now: float, code: str) -> int | None:
+    def on_unreachable(self, now: float, code: str) -> int | None:
         """Record a failed attempt to connect, and schedule the next one. Returns the level at which to log the failure,
         or None if one of the same kind has already been logged."""
         self._schedule_retry(now)
@@ -211,10 +211,10 @@ class Dialing:
                 peer.calling = self._add_connection(dial(target), host, peer, now + self._timeout)
                 return True
             if now >= peer.looked_up_since + MISSED_AFTER:
-                self.failed(peer, now, "lookup", "its name is still being looked up")
+                self.on_failed(peer, now, "lookup", "its name is still being looked up")
             peer.due = now + LOOKUP_INTERVAL
         except (OSError, ReplidictError) as error:
-            self.failed(peer, now, "unreachable", reason(error))
+            self.on_failed(peer, now, "unreachable", reason(error))
         return False
 
     def _targets_of(self, peer: Pair, host: str, port: int, now: float) -> list[Target]:
@@ -249,10 +249,10 @@ class Dialing:
             self._log_throttle.log(f"the name of {peer.address}", now, text)
         return list(peer.remembered)
 
-    def failed(self, peer: Pair, now: float, code: str, text: str) -> None:
+    def on_failed(self, peer: Pair, now: float, code: str, text: str) -> None:
         """Handle a failed attempt to connect."""
         peer.why_failed = text
-        level = peer.unreachable(now, code)
+        level = peer.on_unreachable(now, code)
         if level is not None:
             self.log(peer, now, level, text)
 
@@ -261,7 +261,7 @@ class Dialing:
         address = peer.address
         self._log_throttle.log(address, now, f"no connection to {address}: {text}", level, LINES_PER_PEER)
 
-    def connected(self, address: str, now: float) -> None:
+    def log_connected(self, address: str, now: float) -> None:
         """Log that a peer is connected."""
         self._log_throttle.log(address, now, f"connected to {address}", logging.INFO, LINES_PER_PEER)
 

@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from replidict import DecodingError, EncodingError, ReplicatedDict
-from replidict.cli.keys import _decoded
+from replidict.cli.keys import _decode_entries
 from replidict.cli.main import main
 from replidict.fsm.values.codec import decode, encode, encode_key
 from replidict.messages.client_messages import EncodedEntry
@@ -251,7 +251,7 @@ def test_in_the_command(tmp_path: Path, codec: Picky, no_time_zones: Callable[[]
 def test_a_key_that_the_command_cannot_decode(capsys: pytest.CaptureFixture[str]) -> None:
     """`replidict keys` lists the other keys, and reports the skipped one on standard error."""
     entries = [EncodedEntry(key, None) for key in (encode_key("a"), b"\xc7\x00\x7f", encode_key("b"))]
-    assert list(_decoded(iter(entries))) == [("a", None), ("b", None)]
+    assert list(_decode_entries(iter(entries))) == [("a", None), ("b", None)]
     assert "skipped the key" in (warning := capsys.readouterr().err) and "x7f" in warning
 
 

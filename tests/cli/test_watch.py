@@ -249,7 +249,7 @@ def test_it_goes_on_with_another_given_address(tmp_path: Path, monkeypatch: pyte
     """If the addresses that the members report are useless, as behind tunnels, `watch` continues with another address
     from `--node`."""
     # The watch learns no addresses from the members.
-    monkeypatch.setattr("replidict.client.rpc._others", lambda client, known: [])
+    monkeypatch.setattr("replidict.client.rpc._other_members", lambda client, known: [])
 
     def print_and_fail_over(revision, events, literal):
         """The first call has no events, and shows that the watch has begun. Close its node then, and write
@@ -260,7 +260,7 @@ def test_it_goes_on_with_another_given_address(tmp_path: Path, monkeypatch: pyte
             first.close()
             second["k"] = 1
 
-    monkeypatch.setattr("replidict.cli.keys._print", print_and_fail_over)
+    monkeypatch.setattr("replidict.cli.keys._print_events", print_and_fail_over)
     with cluster(tmp_path, timeout=60) as nodes:
         leader = leader_of(nodes)
         first, second = [node for node in nodes if node is not leader]

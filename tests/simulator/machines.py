@@ -197,12 +197,12 @@ class Machine(base.Machine):
     @override
     def stop(self, failure: ReplidictError) -> None:
         """Stop the node with the error `failure`, as a real node would stop itself."""
-        node = self._gone(silently=False)
+        node = self._end_process(silently=False)
         if node is None:
             return
         why = str(failure).replace(self.disk.uri, "its disk").replace(str(self.directory), "its directory")
         self.cluster.trace.note(self.address, "stop", why)  # without paths, which differ from run to run
-        self.node = node  # `_gone` has reset it, but callbacks may use it while the node stops
+        self.node = node  # `_end_process` has reset it, but callbacks may use it while the node stops
         try:
             node.stop(failure)
         except Crash:

@@ -116,11 +116,11 @@ def test_a_member_returns_in_a_flood(net: Net, mode: Mode, source: str, silent: 
 def test_hosts_of_ipv6_are_networks() -> None:
     """All IPv6 addresses of a 64-bit network count as one host. Each IPv4 address is a host of its own."""
     hosts = [
-        admission._host(remote)
+        admission._host_of(remote)
         for remote in ("2001:db8::1", "2001:db8::ffff:1", "2001:db8:0:1::1", "fe80::1%eth0", "10.0.0.1", "10.0.0.2")
     ]
     assert hosts[0] == hosts[1] and len(set(hosts)) == 5
-    assert admission._host("::ffff:10.0.0.1") == "10.0.0.1"
+    assert admission._host_of("::ffff:10.0.0.1") == "10.0.0.1"
 
 
 @pytest.mark.slow

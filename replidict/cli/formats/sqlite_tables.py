@@ -43,7 +43,7 @@ _write_json = json.JSONEncoder(allow_nan=False, ensure_ascii=False).encode
 """Leaves text unescaped, so that `LIKE` finds it."""
 
 
-def _database(connection: sqlite3.Connection) -> Database:
+def _as_sqlite_utils(connection: sqlite3.Connection) -> Database:
     """Raises `ReplidictError` if sqlite-utils can't be imported."""
     try:
         from sqlite_utils import Database
@@ -111,7 +111,7 @@ class SourceTable:
     def entries(self, *, text_keys: bool) -> Iterator[FileEntry]:
         """Yield an entry for each row. With `text_keys`, an integer key becomes a string, except in an export. Raises
         `InvalidFile`."""
-        with _as_invalid():
+        with _errors_as_invalid_file():
             for row in self._table.rows:
                 self._rows_read += 1
                 try:
@@ -142,11 +142,11 @@ def _exported_entry(row: dict[str, Any]) -> FileEntry:
 def open_table(path: Path, name: str | None, key: str | None) -> Iterator[SourceTable]:
     """Open a table without changing its database. Raises `InvalidFile`."""
     with _uri_for_reading(path.resolve()) as uri:
-        with _as_invalid():
+        with _errors_as_invalid_file():
             connection = sqlite3.connect(uri, uri=True)
         with closing(connection):
-            with _as_invalid():
-                table = SourceTable(_database(connection), name, key)
+            with _errors_as_invalid_file():
+                table = SourceTable(_as_sqlite_utils(connection), name, key)
             yield table
 
 
@@ -194,7 +194,7 @@ def _versions_of(*paths: Path) -> list[tuple[int, int]]:
 
 
 @contextmanager
-def _as_invalid() -> Iterator[None]:
+def _errors_as_invalid_file() -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as error:
@@ -210,7 +210,7 @@ def write_table(path: Path, entries: Iterable[msg.EncodedEntry]) -> int:
     exported_at = time.time()
     with new_file(path) as (temporary, _):
         with new_database(temporary) as connection:
-            table = _database(connection).create_table(TABLE, COLUMNS | LATER_COLUMNS, not_null=["key", "value"])
+            table = _as_sqlite_utils(connection).create_table(TABLE, COLUMNS | LATER_COLUMNS, not_null=["key", "value"])
             # A batch is held in memory, and each of its values may have several megabytes.
             table.insert_all((_row_of(entry, exported_at) for entry in entries), batch_size=20)
             table.create_index(["key"])

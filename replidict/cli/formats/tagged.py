@@ -53,7 +53,7 @@ def _from_iso(kind: type[dt.datetime] | type[dt.time], text: str) -> dt.datetime
     raise ValueError(f"its offset does not match {zone.key}: remove either the offset or the zone")
 
 
-def _items(content: Any) -> list[Any]:
+def _require_list(content: Any) -> list[Any]:
     if type(content) is not list:
         raise ValueError("a list is expected")
     return content
@@ -75,10 +75,10 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     "datetime": partial(_from_iso, dt.datetime),
     "time": partial(_from_iso, dt.time),
     "float": float,
-    "dict": lambda pairs: unique_members([*map(_items, _items(pairs))]),
-    "tuple": lambda items: tuple(_items(items)),
-    "set": lambda items: set(_items(items)),
-    "frozenset": lambda items: frozenset(_items(items)),
+    "dict": lambda pairs: unique_members([*map(_require_list, _require_list(pairs))]),
+    "tuple": lambda items: tuple(_require_list(items)),
+    "set": lambda items: set(_require_list(items)),
+    "frozenset": lambda items: frozenset(_require_list(items)),
     **{kind.__name__: partial(msgspec.convert, type=kind) for kind in _SIMPLE},
 }
 """For each name that may follow a "$", the function that converts the content back to a value."""

@@ -65,7 +65,7 @@ class _SimulatedRunner:
     close_unreferenced = _not_simulated
 
 
-def _waits(*arguments: object, **named: object) -> NoReturn:
+def _refuse_to_wait(*arguments: object, **named: object) -> NoReturn:
     raise RuntimeError("only coroutines can wait in a simulation: await the methods of the workload's own dict")
 
 
@@ -81,7 +81,7 @@ class _SimulatedCore(DictCore[Any, Any]):
     def run(self, steps: Callable[[Waiter, *Arguments], Steps[Returned]], *arguments: *Arguments) -> Returned:
         # `get_many` is the only read that comes here even if it needn't wait.
         if _is_in_workload() or cast(object, steps) != self.getting_many:
-            _waits()
+            _refuse_to_wait()
         return super().run(steps, *arguments)
 
     @override
@@ -98,25 +98,25 @@ class SimulatedDict(ReplicatedDict[Any, Any]):
     def __init__(self, node: RaftNode) -> None:
         self._use(_SimulatedCore(_SimulatedRunner(node), DEFAULT_CODEC, node.engine.state.options, TIMEOUT))
 
-    set = _waits
-    submit = _waits
-    transaction = _waits
-    transact = _waits
-    lease = _waits
-    lock = _waits
-    semaphore = _waits
-    run_as_leader = _waits
-    edit = _waits
-    on_change = _waits
-    watch = _waits
-    barrier = _waits
-    wait_ready = _waits
-    members = _waits
-    add_peer = _waits
-    remove_peer = _waits
-    transfer_leadership = _waits
-    backup = _waits
-    close = _waits
+    set = _refuse_to_wait
+    submit = _refuse_to_wait
+    transaction = _refuse_to_wait
+    transact = _refuse_to_wait
+    lease = _refuse_to_wait
+    lock = _refuse_to_wait
+    semaphore = _refuse_to_wait
+    run_as_leader = _refuse_to_wait
+    edit = _refuse_to_wait
+    on_change = _refuse_to_wait
+    watch = _refuse_to_wait
+    barrier = _refuse_to_wait
+    wait_ready = _refuse_to_wait
+    members = _refuse_to_wait
+    add_peer = _refuse_to_wait
+    remove_peer = _refuse_to_wait
+    transfer_leadership = _refuse_to_wait
+    backup = _refuse_to_wait
+    close = _refuse_to_wait
 
     @override
     def _catch_up(self, linearizable: bool, max_staleness: Seconds | None, timeout: Seconds | None) -> None:
@@ -144,7 +144,7 @@ class _TracingWaiter(TaskWaiter):
 
     @override
     def write(self, prepared: Prepared, seconds: float, then: Sequence[Write] = ()) -> Steps[cmd.Result]:
-        what = _described(prepared.operation)
+        what = _describe_operation(prepared.operation)
         self._note("asks", what)
         try:
             result = yield from super().write(prepared, seconds, then)
@@ -165,7 +165,7 @@ class _TracingDriver(Driver):
         return _TracingWaiter(self.core.copy, self._inbox(), self._note)
 
 
-def _described(operation: Any) -> str:
+def _describe_operation(operation: Any) -> str:
     """Return an operation's type and key as text."""
     while isinstance(operation, cmd.Expiring | cmd.Fenced):
         operation = operation.operation

@@ -50,7 +50,7 @@ class Nemesis:
             "crash of all": self._crash_all,
             "pause": partial(self._pause, self._machine),
             "pause of the leader": partial(self._pause, self._leader),
-            "clock rate": self._rate,
+            "clock rate": self._change_clock_rate,
             "slow node": self._slow_node,
             "disk hangs": partial(self._hang, self._machine),
             "disk of the leader hangs": partial(self._hang, self._leader),
@@ -138,7 +138,7 @@ class Nemesis:
         self._later(machine.resume)
         return True
 
-    def _rate(self) -> bool:
+    def _change_clock_rate(self) -> bool:
         self._machine().set_rate(1 + self._rng.uniform(-self._drift, self._drift))
         return True
 
@@ -163,13 +163,13 @@ class Nemesis:
         self._later(partial(network.unblock, directions), 1 + SILENCE_TIMEOUT * self._rng.random())
         return True
 
-    def _around(self, address: str) -> list[tuple[str, str]]:
+    def _directions_of(self, address: str) -> list[tuple[str, str]]:
         others = [other for other in self._cluster.machines if other != address]
         return [(address, other) for other in others] + [(other, address) for other in others]
 
     def _isolate(self, choose: Callable[[], Machine | None]) -> bool:
         machine = choose()
-        return machine is not None and self._block(self._around(machine.address))
+        return machine is not None and self._block(self._directions_of(machine.address))
 
     def _split(self) -> bool:
         addresses = list(self._cluster.machines)
@@ -184,7 +184,7 @@ class Nemesis:
     def _one_way(self) -> bool:
         address = self._machine().address
         outward = self._rng.random() < 0.5
-        pairs = [pair for pair in self._around(address) if (pair[0] == address) is outward]
+        pairs = [pair for pair in self._directions_of(address) if (pair[0] == address) is outward]
         return self._block([pair for pair in pairs if self._rng.random() < 0.7])
 
     def _slow_link(self) -> bool:
@@ -198,7 +198,7 @@ class Nemesis:
         """Limit the bandwidth of all connections of one machine."""
         network = self._cluster.network
         rate = self._rng.choice((10_000.0, 30_000.0, 200_000.0))
-        for direction in self._around(self._machine().address):
+        for direction in self._directions_of(self._machine().address):
             network.bandwidth[direction] = rate
             self._later(partial(network.bandwidth.pop, direction, None), 3.0)
         return True
@@ -418,7 +418,7 @@ class _Run:
         loop.run_until(loop.now + seconds, lambda: enough() or any(each.error for each in self._programs))
         for program in self._programs:
             if program.error is not None:
-                self._fail(f"{program.name}: {_described(program.error)}", program.error)
+                self._fail(f"{program.name}: {_describe_error(program.error)}", program.error)
 
     def _have_programs_ended(self) -> bool:
         return all(program.done for program in self._programs)
@@ -451,7 +451,7 @@ class _Run:
         except SimulationFailed:
             raise
         except Exception as error:  # noqa: BLE001 -- any error of the user's `check` is reported
-            self._fail(f"check: {_described(error)}", error)
+            self._fail(f"check: {_describe_error(error)}", error)
         if result is False:
             self._fail("check returned False")
 
@@ -459,7 +459,7 @@ class _Run:
         raise SimulationFailed(self._world.seed, self._world.trace.lines(), why) from cause
 
 
-def _described(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     if isinstance(error, BaseExceptionGroup):
-        return ", ".join(map(_described, error.exceptions))
+        return ", ".join(map(_describe_error, error.exceptions))
     return f"{type(error).__name__}: {error}".removesuffix(": ")
