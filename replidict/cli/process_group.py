@@ -8,8 +8,8 @@ and other systems kill nothing.
 Rules:
 
 1. The command leads a new process group, so that one signal reaches most of its processes, as from a terminal.
-2. Its parent is a watchdog (`watchdog.py`), which kills all its descendants when this process dies, or when a deadline
-   passes. If the watchdog dies instead, this process adopts them and kills them.
+2. Its parent is a watchdog (`command_watchdog`), which kills all its descendants when this process dies, or when a
+   deadline passes. If the watchdog dies instead, this process adopts them and kills them.
 3. Only the foreground group may read from a terminal. The command becomes that group at once if both standard input and
    standard output are the terminal. Otherwise it has to try to use the terminal first, because another program of a
    pipeline, such as a pager, may need it.
@@ -30,10 +30,7 @@ from pathlib import Path
 
 import click
 
-from replidict.cli import watchdog
-
-if sys.platform != "win32":
-    from replidict.cli.watchdog import Process, adopt_orphans, descendants, give_terminal, kill, kill_descendants
+from replidict.cli import command_watchdog
 
 assert sys.platform != "win32"
 
@@ -70,12 +67,12 @@ class ProcessGroup:
 
     def _adopt_orphans(self, cleanup: ExitStack) -> None:
         """Have the command's processes become children of this one if the watchdog dies (rule 2)."""
-        self._can_list_descendants = adopt_orphans()
-        cleanup.callback(adopt_orphans, False)
+        self._can_list_descendants = command_watchdog.adopt_orphans()
+        cleanup.callback(command_watchdog.adopt_orphans, False)
         # After `exec replidict`, this process may have children of the shell, such as a `tee` for its output.
         self._other_children: set[int] = set()
         if self._can_list_descendants:
-            self._other_children = {each.pid for each in descendants(os.getpid())}
+            self._other_children = {each.pid for each in command_watchdog.descendants(os.getpid())}
 
     def _set_up_watchdog(self, cleanup: ExitStack) -> None:
         """Start the watchdog with a pipe in each direction, and wait until it is ready."""
@@ -89,7 +86,7 @@ class ProcessGroup:
         cleanup.callback(signal.signal, signal.SIGCHLD, previous_handler)
         cleanup.callback(self._end)
         try:
-            watchdog.receive(self._reports)
+            command_watchdog.receive(self._reports)
         except EOFError:
             raise ChildProcessError(0, "the watchdog of the command did not start", sys.executable) from None
 
@@ -115,7 +112,7 @@ class ProcessGroup:
         """Send a signal to the command's process group. Returns False if it is empty."""
         self._has_sent_sigint |= number == signal.SIGINT
         if self._command_pid and not self._is_group_gone:
-            if kill(-self._command_pid, number):
+            if command_watchdog.kill(-self._command_pid, number):
                 return True
             self._is_group_gone = self._status is not None  # from now on, the id may be reused
         return False
@@ -128,7 +125,9 @@ class ProcessGroup:
         processes = [each for each in self._living() if daemons or each.session == os.getsid(0)]
         # A group with only zombies accepts the signal, too, so also look for a living member.
         group_reached = self.send(number) and any(each.group == self._command_pid for each in processes)
-        others_reached = [kill(each.pid, number) for each in processes if each.group != self._command_pid]
+        others_reached = [
+            command_watchdog.kill(each.pid, number) for each in processes if each.group != self._command_pid
+        ]
         return group_reached or any(others_reached)
 
     def terminate(self) -> bool:
@@ -147,9 +146,9 @@ class ProcessGroup:
             return self.send(0)
         return any(each.pid in self._terminated_pids for each in self._living())
 
-    def _living(self) -> list[Process]:
+    def _living(self) -> list[command_watchdog.Process]:
         root = self._watchdog.pid if self._watchdog.poll() is None else os.getpid()
-        return [each for each in descendants(root, self._other_children) if each.is_alive]
+        return [each for each in command_watchdog.descendants(root, self._other_children) if each.is_alive]
 
     @property
     def was_interrupted(self) -> bool:
@@ -186,7 +185,7 @@ class ProcessGroup:
             self.send(signal.SIGSTOP)  # some processes of the group may ignore the first signal
             _stop_until_continued(stop_signal, with_job=uses_terminal)  # the terminal's signals are for the whole job
         if uses_terminal and self._is_foreground(os.getpgrp()):
-            give_terminal(self._command_pid)
+            command_watchdog.give_terminal(self._command_pid)
         if may_continue():
             self.send(signal.SIGCONT)
 
@@ -214,17 +213,17 @@ class ProcessGroup:
         if not has_finished_killing and not self._spares_daemons:
             self.send(signal.SIGKILL)
             if self._can_list_descendants:
-                kill_descendants(self._other_children)
+                command_watchdog.kill_descendants(self._other_children)
         self._ended_with_terminal = self._take_terminal_back()
 
     def _order(self, message: object) -> None:
         self._watchdog.send_signal(signal.SIGCONT)
-        watchdog.send(self._orders.fileno(), message)
+        command_watchdog.send(self._orders.fileno(), message)
 
     def _read_report(self) -> None:
         """Wait for the watchdog's next report, and note what it says about the command."""
         try:
-            report = watchdog.receive(self._reports)
+            report = command_watchdog.receive(self._reports)
         except EOFError:
             status = self._watchdog.wait()
             why = f"its watchdog process died with status {status}" if status else "the lock was not renewed in time"
@@ -249,7 +248,7 @@ class ProcessGroup:
         """If the command has the terminal, take it back and return True."""
         had_terminal = self._command_pid != 0 and self._is_foreground(self._command_pid)
         if had_terminal:
-            give_terminal(os.getpgrp())
+            command_watchdog.give_terminal(os.getpgrp())
         return had_terminal
 
 
@@ -273,13 +272,13 @@ def _start_watchdog(*pipes: int) -> subprocess.Popen[bytes]:
     """Start the watchdog with all inheritable descriptors, and hand its ends of the pipes over to it.
 
     Its command line names neither the package nor a virtual environment, so that `pkill -f replidict` misses it."""
-    program = "import os, sys; sys.path.append(os.environ['FOLDER']); import watchdog; watchdog.run()"
+    program = "import os, sys; sys.path.append(os.environ['FOLDER']); import command_watchdog; command_watchdog.run()"
     try:
         for pipe in pipes:
             os.set_inheritable(pipe, True)
         return subprocess.Popen(
             [os.path.realpath(sys.executable), "-IBS", "-c", program, *map(str, pipes)],
-            env=os.environ | {"FOLDER": os.path.dirname(os.path.abspath(watchdog.__file__))},
+            env=os.environ | {"FOLDER": os.path.dirname(os.path.abspath(command_watchdog.__file__))},
             close_fds=False,
             process_group=0,
         )

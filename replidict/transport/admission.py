@@ -91,12 +91,12 @@ class ClientState:
     @property
     def held(self) -> int:
         """How many bytes the client's incomplete request and unsent answers use."""
-        return self.connection.session.held + self.connection.queued
+        return self.connection.session.reader.held + self.connection.queued
 
     @property
     def idle(self) -> bool:
         """Whether the client has no pending request, and no data from or for the client is buffered."""
-        return not self.under_way and self.connection.idle and not self.connection.session.held
+        return not self.under_way and self.connection.idle and not self.connection.session.reader.held
 
 
 class RequestListener(Protocol):
@@ -229,7 +229,7 @@ class Clients:
                 above_share, key=lambda each: (each.token is None, max(each.active_at, each.connection.heard_at))
             )
             if victim.connection.idle:  # nothing is unsent, so an incomplete request takes the memory
-                victim.connection.session.forget()
+                victim.connection.session.reader.forget()
                 self._disconnect_with_error(
                     victim.connection, "the requests of all clients together take too much memory: try again"
                 )
@@ -293,7 +293,7 @@ class Clients:
                 self._on_over(number, pending.request)
         if not connection.idle:
             return client.active_at + STALL_MAX, "stalled", "it does not read its answers"
-        if connection.session.held:
+        if connection.session.reader.held:
             return connection.heard_at + STALL_MAX, "stalled", "it stopped in the middle of a request"
         return client.active_at + IDLE_MAX, "dropped", "it is idle"
 
@@ -343,21 +343,21 @@ def crowded_out(connections: Iterable[SocketConnection]) -> SocketConnection | N
     waiting = unauthenticated(connections)
     if len(waiting) < UNAUTHENTICATED_MAX:
         return None
-    [(busiest_host, _)] = Counter(_host(each.remote) for each in waiting).most_common(1)
-    of_host = [each for each in waiting if _host(each.remote) == busiest_host]
-    least_progress = min(map(_progress, of_host))
-    slowest = [each for each in of_host if _progress(each) == least_progress]
+    [(busiest_host, _)] = Counter(_host_of(each.remote) for each in waiting).most_common(1)
+    of_host = [each for each in waiting if _host_of(each.remote) == busiest_host]
+    least_progress = min(map(_handshake_progress, of_host))
+    slowest = [each for each in of_host if _handshake_progress(each) == least_progress]
     return random.SystemRandom().choice(slowest)  # `random.choice` would change the program's random numbers
 
 
-def _progress(connection: SocketConnection) -> tuple[int, bool]:
+def _handshake_progress(connection: SocketConnection) -> tuple[int, bool]:
     """Return how far the handshake has progressed: the session's state, and whether the other side has sent anything.
     The state alone is not enough, because in TLS mode it does not change during the TLS handshake."""
     return 0 if connection.parting else connection.session.state.value, connection.session.heard
 
 
 @lru_cache(2 * UNAUTHENTICATED_MAX)
-def _host(remote: str) -> str:
+def _host_of(remote: str) -> str:
     if ":" not in remote:
         return remote
     address = ipaddress.IPv6Address(remote.partition("%")[0])  # without the interface of a link-local address
