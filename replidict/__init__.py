@@ -58,7 +58,7 @@ from replidict.errors import (
 from replidict.fsm.autopilot_state import MemberChange
 from replidict.fsm.values.codec import Codec
 from replidict.options import Options
-from replidict.security import TLS
+from replidict.security.tls import TLS
 from replidict.status import LockInfo, Member, Quota, Status, TokenInfo, Usage
 from replidict.storage.backup import Backup
 from replidict.version import __version__

@@ -48,7 +48,7 @@ LAYERS = [
     ["fsm"],
     ["runtime"],
     ["addresses", "options", "prefixes"],
-    ["certificate_chain", "errors", "token_keys", "version"],
+    ["errors", "version"],
     ["signals", "text"],
 ]
 """From top to bottom. A module imports from its own folder and from the layers below, but not from other
@@ -246,7 +246,7 @@ def test_contrib_uses_only_public_names() -> None:
     except that Flask-Caching's backend extends the cachelib cache."""
     shared = "caching", "calls", "entries", "keys", "old_deadlines", "opened", "quota", "settings"
     helpers = {f"contrib.{name}" for name in shared}
-    allowed = {"aio", "api.for_adapters", "errors", "runtime.paths", "runtime.systemd", "token_keys", *helpers}
+    allowed = {"aio", "api.for_adapters", "errors", "runtime.paths", "runtime.systemd", "security.tokens", *helpers}
     allowed |= {"runtime.error_reports", "signals", "text"}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]
     assert len(adapters) > 1

@@ -23,7 +23,7 @@ ALLOWED = {
     "atexit functions": "Exit",
     "pickling of replidict.errors._Internal": "Pickling",
     "typing._*": "`typing`",
-    "warning filter ignore Warning replidict.certificate_chain": "Warning filters",
+    "warning filter ignore Warning replidict.security.certificate_chain": "Warning filters",
 }
 """The changes that outlast a dict, each with its row in the table of stability.md."""
 

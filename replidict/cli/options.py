@@ -24,9 +24,11 @@ from replidict.messages import client_messages as msg
 from replidict.messages.client_messages import TIMEOUT_MAX
 from replidict.options import OPTION_TYPES, parse_duration, parse_size, warn_of_missing_unit
 from replidict.runtime.paths import expand_home
-from replidict.security import TLS, Secret, read_secret, security_for, token_text
+from replidict.security.modes import security_for
+from replidict.security.secrets import Secret, read_secret, token_text
+from replidict.security.tls import TLS
+from replidict.security.tokens import PREFIX, parse_token
 from replidict.text import printable
-from replidict.token_keys import PREFIX, parse_token
 
 if TYPE_CHECKING:
     from replidict.api.replicated_dict import ReplicatedDict

@@ -25,7 +25,7 @@ from replidict.runtime.logging_thread import Logger
 from replidict.runtime.node_watchdog import Stuck, stuck_after
 from replidict.runtime.poller import make_poller
 from replidict.runtime.threads import clock
-from replidict.security import Security
+from replidict.security.modes import Security
 from replidict.signals import ignoring
 from replidict.status import Status
 from replidict.transport.framing import WireError

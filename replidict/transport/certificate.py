@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from replidict.errors import SecurityError
-from replidict.security import tls_context
+from replidict.security.tls import tls_context
 
 if TYPE_CHECKING:
     import ssl

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Protocol
 
-from replidict.security import certificate_is_for
+from replidict.security.tls import certificate_is_for
 
 if TYPE_CHECKING:
     import ssl

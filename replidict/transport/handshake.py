@@ -17,9 +17,9 @@ from replidict.errors import AccessDenied, ReplidictError, SecurityError, WrongR
 from replidict.messages.client_messages import Answer, Request, decode_answer, decode_request
 from replidict.messages.peer_messages import NUMBER_MAX, Lineage, Message, Number, Process, decode, encode
 from replidict.options import FRAME_MAX
-from replidict.security import Security
+from replidict.security.modes import Security
+from replidict.security.tokens import is_holders_proof, nodes_proof
 from replidict.text import printable
-from replidict.token_keys import is_holders_proof, nodes_proof
 from replidict.transport.certificate import Certificate
 from replidict.transport.framing import FrameReader, TlsPipe, WireError, frame
 from replidict.transport.proofs import Side, origin_of, sides_of, token_refusal_mac, transcript_of

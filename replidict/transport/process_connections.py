@@ -13,7 +13,7 @@ from replidict.options import FRAME_MAX
 from replidict.runtime.operating_system import unacknowledged_bytes
 from replidict.runtime.poller import Poller
 from replidict.runtime.threads import CallInThread, clock
-from replidict.security import Security
+from replidict.security.modes import Security
 from replidict.transport.framing import frame
 from replidict.transport.handshake import NodeIdentity, SessionState, WireSession, error_class
 from replidict.transport.host_lookup import Target, look_up, numeric, reason

@@ -1,4 +1,6 @@
-"""How both sides of a connection prove that they have the secret, without sending it. `token_keys` does so for tokens.
+"""How both sides of a connection prove that they have the secret, without sending it.
+
+`security.tokens` does so for tokens.
 
 `Security.stretch` derives a shared key from the secret and the cluster id. A client uses the acceptor's cluster id.
 

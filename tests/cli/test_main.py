@@ -26,7 +26,7 @@ from replidict.errors import (
     SecurityError,
     StorageError,
 )
-from replidict.security import security_for
+from replidict.security.modes import security_for
 from replidict.testing import Cluster
 from tests.support.clusters import cluster, free_addresses
 from tests.support.command import run, stdout_of

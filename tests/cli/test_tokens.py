@@ -20,7 +20,7 @@ from replidict.cli.main import main
 from replidict.cli.options import NodeOptions
 from replidict.client.rpc import Client
 from replidict.messages.client_messages import WatchRequest
-from replidict.token_keys import parse_token
+from replidict.security.tokens import parse_token
 from tests.support.clusters import wait_until
 from tests.support.command import run, stdout_of
 from tests.support.serving import COMMAND, environment

@@ -21,7 +21,7 @@ from replidict.client.rpc import Client, Seen, UnreachableError, _Failover, foll
 from replidict.fsm.values.codec import decode, decode_key, encode, encode_key
 from replidict.messages.client_messages import EncodedEvent, EventsAnswer, WatchRequest
 from replidict.node.serving import request_handler
-from replidict.security import security_for
+from replidict.security.modes import security_for
 from tests.support.clusters import (
     Dict,
     cluster,

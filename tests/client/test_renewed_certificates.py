@@ -7,7 +7,7 @@ import pytest
 from replidict import ReadTimeout, ReplicatedDict, ReplidictError, SecurityError
 from replidict.client.connected_runner import link_of
 from replidict.client.rpc import Client
-from replidict.security import security_for
+from replidict.security.modes import security_for
 from tests.support.clusters import QUICK, free_addresses, wait_until
 from tests.support.internals import copy_of, runner_of
 from tests.support.wire import Certificates

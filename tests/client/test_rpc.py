@@ -35,7 +35,7 @@ from replidict.messages import peer_messages
 from replidict.node.serving import request_handler
 from replidict.options import MiB
 from replidict.runtime import threads
-from replidict.security import Mode, security_for
+from replidict.security.modes import Mode, security_for
 from replidict.storage import snapshot
 from replidict.transport import admission, host_lookup
 from replidict.transport.framing import frame

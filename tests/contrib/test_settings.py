@@ -27,7 +27,7 @@ from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 from replidict.contrib.opened import close_all
 from replidict.contrib.patroni_config import Section
 from replidict.contrib.settings import ADAPTER_SETTINGS, ALL_SETTINGS, settings_of, with_files
-from replidict.token_keys import new_token
+from replidict.security.tokens import new_token
 from tests.support.adapters import close_dicts as close_dicts
 from tests.support.clusters import QUICK, cluster, free_addresses
 from tests.support.command import run

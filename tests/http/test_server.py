@@ -22,7 +22,7 @@ from replidict.http.connection import LimitedConnection
 from replidict.http.problems import Problem
 from replidict.http.server import HttpServer, _Signals, check_protected, listening
 from replidict.runtime.logging_thread import LogThrottle
-from replidict.token_keys import new_token
+from replidict.security.tokens import new_token
 from tests.support.clusters import Dict, free_addresses, open_member, wait_until
 from tests.support.http import OPTIONS, Client, app_of, client_of, clients, path_of, request, serving
 from tests.support.http import port as port

@@ -23,7 +23,7 @@ from replidict.local_copy.waiting import ANSWER_TIME
 from replidict.messages.copy_messages import VERSION, Attach
 from replidict.messages.peer_messages import encode
 from replidict.node import feature_level
-from replidict.security import Mode, security_for
+from replidict.security.modes import Mode, security_for
 from replidict.transport import unix
 from replidict.transport.framing import frame
 from replidict.transport.handshake import Hello

@@ -18,7 +18,7 @@ import pytest
 from replidict import TLS, Options, ReplicatedDict, StorageError
 from replidict.cli.options import _read_secret
 from replidict.raft import install_snapshot
-from replidict.security import security_for
+from replidict.security.modes import security_for
 from replidict.storage import disk_space
 from replidict.storage.directory_lock import in_use, not_stopped
 from replidict.storage.offline import inspect

@@ -21,7 +21,7 @@ from replidict.node.lifecycle import node_runner, opening
 from replidict.node.raft_node import RaftNode
 from replidict.raft.engine import Engine
 from replidict.runtime.threads import Latch
-from replidict.security import Mode, security_for
+from replidict.security.modes import Mode, security_for
 from replidict.storage.directory import founded_by
 from replidict.testing.cluster import free_addresses as free_addresses
 from replidict.transport.tcp_transport import TcpTransport

@@ -9,7 +9,7 @@ from typing import Any
 
 from replidict.messages import peer_messages
 from replidict.messages.peer_messages import Message
-from replidict.security import Security
+from replidict.security.modes import Security
 from replidict.transport.certificate import make_certificate
 from replidict.transport.framing import WireError, frame
 from replidict.transport.handshake import OPENED, Hello, NodeIdentity, WireSession

@@ -10,7 +10,7 @@ from contextlib import suppress
 import msgspec
 
 from replidict.addresses import split_address
-from replidict.security import tls_context
+from replidict.security.tls import tls_context
 from replidict.transport.certificate import make_certificate
 from replidict.transport.framing import frame
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from replidict import LockLost
 from replidict.client.rpc import Client
 from replidict.fsm.queues import key_of
-from replidict.security import security_for
+from replidict.security.modes import security_for
 from tests.support.clusters import QUICK, Dict, cluster
 from tests.support.wire import SECRET
 

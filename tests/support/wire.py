@@ -9,7 +9,8 @@ from typing import Any
 
 import trustme
 
-from replidict.security import TLS, Mode, Security, security_for
+from replidict.security.modes import Mode, Security, security_for
+from replidict.security.tls import TLS
 from replidict.transport.handshake import WireSession
 
 MODES: tuple[Mode, ...] = ("plain", "secret", "tls")

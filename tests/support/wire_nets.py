@@ -18,7 +18,7 @@ from pysyncobj.poller import Poller, PollPoller
 
 from replidict.messages.peer_messages import Lineage, MembersAre, Message, TimeoutNow
 from replidict.options import Options
-from replidict.security import Mode, Security
+from replidict.security.modes import Mode, Security
 from replidict.testing.cluster import free_addresses
 from replidict.transport import sockets
 from replidict.transport.framing import frame

@@ -21,7 +21,7 @@ from replidict.addresses import split_address
 from replidict.client.rpc import Client
 from replidict.messages import client_messages as msg
 from replidict.messages.peer_messages import AppendEntries, Entry, TimeoutNow, encode
-from replidict.security import security_for
+from replidict.security.modes import security_for
 from replidict.testing.cluster import free_addresses
 from replidict.transport import dialing
 from replidict.transport.certificate import make_certificate

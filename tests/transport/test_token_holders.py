@@ -11,9 +11,9 @@ import pytest
 
 from replidict import AccessDenied, EncodingError, Options, ReplicatedDict, ReplidictError, SecurityError, StorageError
 from replidict.client.rpc import Client
-from replidict.security import Security, security_for
+from replidict.security.modes import Security, security_for
+from replidict.security.tokens import Token, new_token, parse_token
 from replidict.testing.cluster import free_addresses
-from replidict.token_keys import Token, new_token, parse_token
 from replidict.transport import certificate
 from replidict.transport.framing import frame
 from replidict.transport.process_connections import TcpDialer

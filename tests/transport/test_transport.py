@@ -24,7 +24,7 @@ from replidict.messages.peer_messages import Message, Propose, TimeoutNow
 from replidict.runtime import logging_thread
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.threads import OWN_THREADS, CallInThread
-from replidict.security import Mode, security_for
+from replidict.security.modes import Mode, security_for
 from replidict.transport import dialing, sockets, tcp_transport
 from replidict.transport.dialing import MISSED_CALL
 from replidict.transport.handshake import PING

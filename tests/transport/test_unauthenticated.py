@@ -9,7 +9,7 @@ import pytest
 from pysyncobj.node import Node
 
 from replidict.messages.peer_messages import Lineage, MembersAre, Propose, encode
-from replidict.security import Mode
+from replidict.security.modes import Mode
 from replidict.transport import admission
 from replidict.transport.admission import UNAUTHENTICATED_MAX, unauthenticated
 from replidict.transport.dialing import LINES_PER_PEER

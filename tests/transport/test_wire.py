@@ -22,7 +22,8 @@ from hypothesis import strategies as st
 
 from replidict.messages import client_messages, peer_messages
 from replidict.messages.peer_messages import AppendEntries, Entry, Message, Propose, TimeoutNow
-from replidict.security import TLS, Mode, Security, security_for
+from replidict.security.modes import Mode, Security, security_for
+from replidict.security.tls import TLS
 from replidict.transport.framing import FrameReader, WireError, frame
 from replidict.transport.handshake import (
     CLOSE,

@@ -25,7 +25,7 @@ from replidict.node.repair.steps import Repair, RepairRefusedError
 from replidict.runtime.cancellation import give_up_if_cancelled
 from replidict.runtime.poller import make_poller
 from replidict.runtime.threads import OWN_THREADS, Call, CallInThread, clock
-from replidict.security import Security
+from replidict.security.modes import Security
 from replidict.storage.damage import unrepaired
 from replidict.storage.directory import Directory, InitialState
 from replidict.text import printable

@@ -29,7 +29,7 @@ from replidict.node.raft_node import RaftNode
 from replidict.node.relays.discover_source import Source, resolve
 from replidict.runtime.cancellation import give_up_if_cancelled
 from replidict.runtime.threads import OWN_THREADS, Call, CallInThread, clock
-from replidict.security import Security
+from replidict.security.modes import Security
 from replidict.status import Status
 from replidict.storage.atomic_files import write_atomically
 from replidict.storage.directory import SUPERSEDED

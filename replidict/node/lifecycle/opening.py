@@ -38,7 +38,8 @@ from replidict.runtime.operating_system import inode_of, sqlite_uri
 from replidict.runtime.progress import logged
 from replidict.runtime.symlinks import FollowedPath
 from replidict.runtime.threads import clock
-from replidict.security import TLS, Security
+from replidict.security.modes import Security
+from replidict.security.tls import TLS
 from replidict.signals import ignoring
 from replidict.storage.archive.parts import restore_advice
 from replidict.storage.archive.places import ArchivePlace, FollowedFolder

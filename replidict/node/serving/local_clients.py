@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from replidict.messages.transport import Node
 from replidict.node.raft_node import RaftNode
-from replidict.security import Security
+from replidict.security.modes import Security
 from replidict.transport.admission import Clients
 from replidict.transport.handshake import NodeIdentity
 from replidict.transport.tcp_transport import TcpTransport

@@ -28,8 +28,8 @@ from replidict.local_copy.waiting import Waiter, acting_for, run
 from replidict.messages import client_messages as msg
 from replidict.node.serving import request_access, request_handler
 from replidict.runtime.threads import clock
-from replidict.security import security_for
-from replidict.token_keys import parse_token
+from replidict.security.modes import security_for
+from replidict.security.tokens import parse_token
 from replidict.transport import admission
 from replidict.transport.framing import WireError, frame
 from tests.support.clusters import QUICK, cluster, wait_until, wire_of

@@ -27,7 +27,7 @@ from replidict.messages import queries as q
 from replidict.node.serving import token_feed
 from replidict.node.serving.effect_feed import TRANSACT_LOCKS_MAX
 from replidict.node.serving.token_holders import MESSAGE_PARTS, MESSAGES, QUERY_PARTS, is_value
-from replidict.token_keys import parse_token
+from replidict.security.tokens import parse_token
 from replidict.version import THIS
 from tests.support.clusters import QUICK, cluster, free_addresses, leader_of, node_of, standing_still, wait_until
 from tests.support.command import run

@@ -15,7 +15,7 @@ from replidict.api.internals import open_provisionally
 from replidict.client.rpc import Client
 from replidict.messages import copy_messages as msg
 from replidict.node.lifecycle.opening import taken_over
-from replidict.security import Security
+from replidict.security.modes import Security
 from replidict.storage.directory_lock import is_locked, is_provisional
 from replidict.transport import loopback
 from replidict.transport.framing import frame

@@ -20,7 +20,7 @@ import replidict
 from replidict import TLS, Archive, ReplicatedDict, StorageError
 from replidict.node.sharing import node_process
 from replidict.runtime.symlinks import FollowedPath
-from replidict.security import security_for
+from replidict.security.modes import security_for
 from replidict.storage.archive.node_files import note_routes, noted_archive, noted_routes
 from replidict.storage.directory import Directory
 from replidict.storage.directory_lock import is_locked

@@ -22,7 +22,8 @@ from cryptography.hazmat.primitives import serialization
 from replidict import ReplicatedDict
 from replidict.errors import SecurityError
 from replidict.node.lifecycle import node_runner
-from replidict.security import TLS, certificate_is_for, security_for
+from replidict.security.modes import security_for
+from replidict.security.tls import TLS, certificate_is_for
 from tests.support.clusters import free_addresses, wait_until
 from tests.support.wire import Certificates
 
@@ -85,7 +86,7 @@ def test_str_and_bytes_secrets_are_the_same() -> None:
 def test_keys_are_kept_for_few_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
     """The keys that are derived from a secret are cached only for the first `KEYS_MAX` cluster IDs, so that strangers
     can't fill the memory by naming new ones."""
-    monkeypatch.setattr("replidict.security.KEYS_MAX", 2)
+    monkeypatch.setattr("replidict.security.modes.KEYS_MAX", 2)
     security = security_for("127.0.0.1:7000", None, SECRET, False)
     first = security.stretch("own")
     for number in range(3):
@@ -158,7 +159,7 @@ def test_new_certificate_that_peers_refuse(
     assert (security.server, security.client, security.certificate_ends) == old
 
     # Pretend that the certificate has become valid. It is loaded once.
-    monkeypatch.setattr("replidict.security._check_as_peer", lambda *how: None)
+    monkeypatch.setattr("replidict.security.modes.check_as_peer", lambda *how: None)
     assert [security.read_if_replaced() for _ in range(2)] == [True, False]
 
 
@@ -184,7 +185,7 @@ def test_files_that_are_out_of_reach_are_not_reported(
     denied = Mock(side_effect=PermissionError(errno.EACCES, "Permission denied"))
     with monkeypatch.context() as unprivileged:
         unprivileged.setattr(os, "stat", denied)
-        unprivileged.setattr("replidict.security.open", denied, raising=False)
+        unprivileged.setattr("replidict.security.tls.open", denied, raising=False)
         was_read = [security.read_if_replaced() for _ in range(3)]
     assert not any(was_read) and security.server is old
 
