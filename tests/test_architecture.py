@@ -360,7 +360,7 @@ def test_the_state_machine_knows_no_outside() -> None:
         own = {each for each in inner_imports(module) if folder_of(each) != "fsm"}
         others = {each for each in imports(module) if folder_of(each) != "replidict"}
         assert own <= PURE, f"{module}: {own - PURE}"
-        shared = {"fsm.key_map": {"weakref"}, "fsm.key_index": {"threading"}}.get(module, set())
+        shared = {"fsm.frozen_views": {"weakref"}, "fsm.key_index": {"threading"}}.get(module, set())
         assert {folder_of(each) for each in others} <= COMPUTES | shared, f"{module}: {others}"
         called = {ast.unparse(node.func) for node in nodes(module, ast.Call)}
         assert not called & {"open", "print", "input", "exec", "eval", "__import__"}, module

@@ -23,8 +23,8 @@ from typing import Any, TypeAlias, TypeVar
 
 from typing_extensions import override
 
+from replidict.fsm.frozen_views import FrozenMapping, FrozenView
 from replidict.fsm.key_index import Ends, KeyIndex
-from replidict.fsm.key_map import FrozenMapping, FrozenView
 from replidict.fsm.key_range import KeyRange, range_after
 from replidict.fsm.outcomes import Item
 from replidict.fsm.state_machine import StateMachine

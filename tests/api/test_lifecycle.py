@@ -38,8 +38,8 @@ from replidict import (
     ReplidictError,
     StorageError,
 )
-from replidict.fsm.key_map import Overlay
 from replidict.fsm.outcomes import Item
+from replidict.fsm.overlays import Overlay
 from replidict.local_copy.calls import is_current
 from replidict.messages.peer_messages import SnapshotChunk
 from replidict.node.raft_node import RaftNode

@@ -14,7 +14,8 @@ from replidict.api.transaction_attempts import Attempts
 from replidict.calls.keyspace import Keyspace
 from replidict.calls.read_set import FEW_KEYS, Changed, ReadSet
 from replidict.calls.remote_read_set import RemoteReadSet
-from replidict.fsm.key_map import KeyMap, UnexpiredMap
+from replidict.fsm.key_map import KeyMap
+from replidict.fsm.overlays import UnexpiredMap
 from replidict.local_copy.key_ranges import TRIES
 from replidict.local_copy.watch_history import MIRRORED_ENTRIES
 from tests.support.clusters import QUICK, alone, cluster, emptied, opener_for, standing_still, wait_until

@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from replidict.fsm import commands as cmd
-from replidict.fsm import key_index, key_map, key_runs
+from replidict.fsm import frozen_views, key_index, key_map, key_runs, overlays
 from replidict.fsm.key_map import KeyIndex, KeyMap
 from replidict.fsm.key_range import KeyRange
 from replidict.fsm.loaded_state import LoadedState
@@ -106,7 +106,7 @@ def test_a_large_map_is_read_while_it_changes(
     expected = [(key, item) for key, item in machine.copy().items()]
     with mock.patch.object(key_map, "COPY_AT_ONCE", -1):
         moment = machine.copy()
-    assert isinstance(moment, key_map.FrozenView)
+    assert isinstance(moment, frozen_views.FrozenView)
     perform(machine, *meanwhile)
     found = []
     with mock.patch.object(key_map, "PART", 1):
@@ -157,7 +157,7 @@ def test_a_reader_waits_for_a_command_instead_of_copying(monkeypatch: pytest.Mon
     copied = mock.Mock(side_effect=AssertionError("it was copied"))
     monkeypatch.setattr(key_map, "COPY_AT_ONCE", 1)
     monkeypatch.setattr(key_map, "pause", finish)
-    monkeypatch.setattr(key_map.Overlay, "copy", copied)
+    monkeypatch.setattr(overlays.Overlay, "copy", copied)
     monkeypatch.setattr(KeyMap, "copy", copied)
     assert read(machine) == 2
 
@@ -168,7 +168,7 @@ def test_nobody_sees_half_a_change(monkeypatch: pytest.MonkeyPatch, method: str,
     again."""
     machine = new_state_machine()
     machine.key_index = KeyIndex()  # with an index, keys are moved one by one
-    put_in = key_map._put_in
+    put_in = key_map.put_item
     halves = []
 
     def moved(items: dict[Any, Item], key: Any, item: Item | None) -> None:
@@ -188,7 +188,7 @@ def test_nobody_sees_half_a_change(monkeypatch: pytest.MonkeyPatch, method: str,
     machine.readable = machine.items
     machine.revision += 1  # the command begins before the reader does
     monkeypatch.setattr(key_map, "COPY_AT_ONCE", 100_000)
-    monkeypatch.setattr(key_map, "_put_in", moved)
+    monkeypatch.setattr(key_map, "put_item", moved)
     assert (read(machine), len(halves[0])) == (2, 1)
 
 

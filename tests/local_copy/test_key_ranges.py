@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 from replidict.fsm import commands as cmd
-from replidict.fsm import key_index, key_map
+from replidict.fsm import key_index, key_map, overlays
 from replidict.fsm.key_index import KeyIndex
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import encode, encode_key
@@ -148,7 +148,7 @@ def test_a_read_outlasts_a_long_update_without_copying(read: Any, monkeypatch: p
             machine.settled = machine.revision
 
     monkeypatch.setattr(key_map, "pause", pause)
-    monkeypatch.setattr(key_map.Overlay, "copy", mock.Mock(side_effect=AssertionError("it was copied")))
+    monkeypatch.setattr(overlays.Overlay, "copy", mock.Mock(side_effect=AssertionError("it was copied")))
     assert read(machine) == read(machine)
 
 
