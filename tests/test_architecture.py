@@ -222,6 +222,13 @@ def test_raft_knows_only_the_interface_of_the_state_machine():
     assert not [module for module in modules() if folder_of(module) == "raft" and inner_imports(module) & forbidden]
 
 
+def test_the_algorithm_knows_nothing_of_the_policy():
+    """In `raft`, only the engine imports the modules that choose leaders and voters."""
+    in_raft = {module for module in modules() if folder_of(module) == "raft"}
+    policy = {module for module in in_raft if module.startswith("raft.policy")}
+    assert {module for module in in_raft - policy if inner_imports(module) & policy} == {"raft.engine"}
+
+
 def test_the_tests_mirror_the_package():
     """Each folder of the package has a folder of tests, and only a few folders of tests have no counterpart."""
     package, tests = ({path.parent.name for path in root.glob("*/__init__.py")} for root in (ROOT, TESTS))

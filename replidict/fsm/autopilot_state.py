@@ -1,4 +1,4 @@
-"""The part of a configuration that only a cluster with `discover` has (see `raft.discovery.autopilot`)."""
+"""The part of a configuration that only a cluster with `discover` has (see `raft.policy.autopilot`)."""
 
 from __future__ import annotations
 

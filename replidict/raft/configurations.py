@@ -59,7 +59,7 @@ class MemberSet:
 
     @cached_property
     def standbys(self) -> frozenset[str]:
-        """The learners that become voters only when the cluster needs one (see `raft.discovery.autopilot`)."""
+        """The learners that become voters only when the cluster needs one (see `raft.policy.autopilot`)."""
         if self.autopilot is None:
             return frozenset()
         return self.learners - self.readers

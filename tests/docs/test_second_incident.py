@@ -14,7 +14,7 @@ from secrets import token_hex
 import pytest
 
 from replidict import ReplicatedDict, ReplidictError
-from replidict.raft.discovery import autopilot
+from replidict.raft.policy import autopilot
 from tests.support.clusters import QUICK, founding_as_before_2, free_addresses, wait_until
 from tests.support.command import stdout_of
 from tests.support.restores import ALL, Machines

@@ -10,9 +10,9 @@ from replidict.fsm.autopilot_state import AutopilotState, MemberChange
 from replidict.messages import peer_messages
 from replidict.options import Options
 from replidict.raft.configurations import MemberSet
-from replidict.raft.discovery.autopilot import CHANGES_MAX, FORGOTTEN_MAX, decide, take_back
-from replidict.raft.discovery.votes import RECONNECT, Observation, Place
 from replidict.raft.peer import Health
+from replidict.raft.policy.autopilot import CHANGES_MAX, FORGOTTEN_MAX, decide, take_back
+from replidict.raft.policy.votes import RECONNECT, Observation, Place
 from replidict.transport.handshake import FIRST_INPUT_MAX_BYTES
 
 OPTIONS = Options()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from replidict.messages.discovery_messages import ADDRESSES_MAX, Founding, NodeReport, Promises
-from replidict.raft.discovery.founding import DEFERRED_ROUNDS, SILENT_ROUNDS, Ask, Newcomer
+from replidict.raft.policy.founding import DEFERRED_ROUNDS, SILENT_ROUNDS, Ask, Newcomer
 from replidict.storage.schema import Identity
 
 FOUNDING = Founding("cluster", "b", 2, ["a:1", "b:1"], ["a", "b"], {"a:1": "a", "b:1": "b"})

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from replidict.messages.peer_messages import Fitness
-from replidict.raft.handover import (
+from replidict.raft.policy.handover import (
     CHECK_EVERY,
     COMMITS,
     GIL_WAITS,

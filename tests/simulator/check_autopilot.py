@@ -21,7 +21,7 @@ from replidict.fsm.autopilot_state import MemberChange
 from replidict.local_copy.loop import LONGEST_PAUSE
 from replidict.messages.peer_messages import Entry
 from replidict.raft.configurations import MemberSet
-from replidict.raft.discovery.votes import STABLE_MAX
+from replidict.raft.policy.votes import STABLE_MAX
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.machines import Machine
 

@@ -29,7 +29,7 @@ from typing_extensions import override
 from replidict.local_copy.proposals import Write
 from replidict.messages.discovery_messages import NodeReport, Promises
 from replidict.options import Options
-from replidict.raft.discovery.founding import Ask
+from replidict.raft.policy.founding import Ask
 from replidict.storage.directory import InitialState, without_cluster
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.autopilot_scenarios import begin_closing

@@ -27,7 +27,7 @@ from typing import Any
 from typing_extensions import override
 
 from replidict.messages.discovery_messages import Founding, NodeReport, Promises
-from replidict.raft.discovery.founding import Ask, Join, Newcomer, Round
+from replidict.raft.policy.founding import Ask, Join, Newcomer, Round
 from replidict.storage.directory import InitialState
 from replidict.storage.schema import Identity
 from replidict.testing.simulator.loop import Loop, Trace, Violation

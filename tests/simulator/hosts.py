@@ -15,7 +15,7 @@ from replidict.messages.client_messages import DiscoverRequest
 from replidict.messages.discovery_messages import Founding, NodeReport, Promises
 from replidict.messages.peer_messages import AddMember, Lineage, MembersAre
 from replidict.node.cluster import discovery, peer_lists
-from replidict.raft.discovery.founding import Join
+from replidict.raft.policy.founding import Join
 from replidict.storage.directory import InitialState, without_cluster
 from replidict.storage.store import Store
 from replidict.testing.simulator.machine import Disk

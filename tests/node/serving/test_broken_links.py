@@ -7,7 +7,7 @@ from math import inf
 import pytest
 
 from replidict import NotCommitted, ReadTimeout
-from replidict.raft import handover
+from replidict.raft.policy import handover
 from tests.support.clusters import cluster, node_of, steady_leader, wait_for_leader, wait_until, wire_of
 
 

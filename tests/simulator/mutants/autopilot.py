@@ -1,4 +1,4 @@
-"""Mutants of a cluster that uses `discover`. The rules are those of `autopilot` and `votes` in `raft.discovery`."""
+"""Mutants of a cluster that uses `discover`. The rules are those of `autopilot` and `votes` in `raft.policy`."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from replidict.fsm.autopilot_state import AutopilotState
 from replidict.raft import reconfiguration
 from replidict.raft.callbacks import Callbacks
 from replidict.raft.configurations import MemberSet
-from replidict.raft.discovery import autopilot, votes
-from replidict.raft.discovery.autopilot import Autopilot
-from replidict.raft.discovery.votes import Votes
 from replidict.raft.peer import Health, Peer
+from replidict.raft.policy import autopilot, votes
+from replidict.raft.policy.autopilot import Autopilot
+from replidict.raft.policy.votes import Votes
 from replidict.storage import schema
 from tests.simulator import autopilot_scenarios as scenarios
 from tests.simulator import vote_scenarios

@@ -1,4 +1,4 @@
-"""Mutants of `raft.discovery.founding`. They have a list of their own, because the seeds of `BoxSite` detect them."""
+"""Mutants of `raft.policy.founding`. They have a list of their own, because the seeds of `BoxSite` detect them."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from replidict.raft.discovery import founding
-from replidict.raft.discovery.founding import Newcomer
+from replidict.raft.policy import founding
+from replidict.raft.policy.founding import Newcomer
 from tests.simulator.mutants.mutant import Replacements
 
 FOUNDING_MUTANTS: dict[str, Callable[[], Replacements]] = {}

@@ -1,4 +1,4 @@
-"""Mutants of a cluster that uses `peers=`. The rules are those of `raft.discovery.founding`, `raft.reconfiguration` and
+"""Mutants of a cluster that uses `peers=`. The rules are those of `raft.policy.founding`, `raft.reconfiguration` and
 `node.cluster.peer_lists`."""
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from msgspec import structs
 from replidict.node.cluster import discovery, peer_lists
 from replidict.raft.callbacks import Callbacks
 from replidict.raft.configurations import MemberSet
-from replidict.raft.discovery import founding
-from replidict.raft.discovery.founding import Newcomer
 from replidict.raft.engine import Engine
 from replidict.raft.links import Links
+from replidict.raft.policy import founding
+from replidict.raft.policy.founding import Newcomer
 from replidict.raft.reconfiguration import Reconfiguration
 from replidict.raft.state import RaftState
 from replidict.storage.member_record import MemberRecord

@@ -11,8 +11,8 @@ from replidict.client.network_link import NetworkLink
 from replidict.client.node_judge import NodeJudge, Verdict
 from replidict.client.transfers import Transfers
 from replidict.local_copy.congestion import Congestion
-from replidict.raft import handover, slow_links
-from replidict.raft.slow_links import SlowLinks
+from replidict.raft.policy import handover, slow_links
+from replidict.raft.policy.slow_links import SlowLinks
 from tests.simulator import slow_link_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 

@@ -39,7 +39,7 @@ from msgspec.structs import replace
 from replidict.addresses import is_same
 from replidict.fsm.autopilot_state import AutopilotState
 from replidict.messages.discovery_messages import ADDRESSES_MAX, Founding, NodeReport, Promises
-from replidict.raft.discovery.votes import Place, choose_voters, weakness
+from replidict.raft.policy.votes import Place, choose_voters, weakness
 from replidict.raft.reconfiguration import not_a_member
 from replidict.storage.directory import InitialState
 from replidict.storage.schema import Identity, Members

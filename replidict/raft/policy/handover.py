@@ -19,7 +19,7 @@ Rules:
    time by its priority. From the second recent loss on, its priority counts as at most 1 for `REST` seconds, which
    double with each repeat. Unlike a node that rests, it can still take over from a tie-breaker or a slow leader.
 6. The leader also hands over to a voter that reaches more members, or that has proved to have much faster links (see
-   `raft.slow_links`). A member on a slow link takes over only from a tie-breaker.
+   `raft.policy.slow_links`). A member on a slow link takes over only from a tie-breaker.
 
 `HandoverJudge` decides, and `Handover` connects it to the node. `tests/raft/handover_situations.py` has a table of
 situations and their verdicts.
@@ -41,7 +41,7 @@ from replidict.messages.peer_messages import Fitness
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.leadership_transfer import LeadershipTransfer
 from replidict.raft.peer import Peer
-from replidict.raft.slow_links import SlowLinks
+from replidict.raft.policy.slow_links import SlowLinks
 from replidict.raft.state import RaftState
 from replidict.runtime.logging_thread import Logger
 

@@ -38,10 +38,10 @@ from replidict.fsm.autopilot_state import AutopilotState, Forgotten, MemberChang
 from replidict.options import Options
 from replidict.raft.callbacks import Callbacks, being_replaced, still_running
 from replidict.raft.configurations import MemberSet
-from replidict.raft.discovery.votes import RECONNECT, Decision, Observation, Observations, Place, Votes, next_health
-from replidict.raft.handover import RETRY_AFTER
 from replidict.raft.leadership_transfer import LeadershipTransfer
 from replidict.raft.peer import DEFAULT_PRIORITY, Health, Peer
+from replidict.raft.policy.handover import RETRY_AFTER
+from replidict.raft.policy.votes import RECONNECT, Decision, Observation, Observations, Place, Votes, next_health
 from replidict.raft.reconfiguration import Reconfiguration
 from replidict.raft.state import RaftState
 from replidict.runtime.logging_thread import Logger

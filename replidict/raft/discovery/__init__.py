@@ -1,1 +1,0 @@
-"""Clusters that use `discover`: how new nodes create or join one, and how its leader chooses the voters."""
