@@ -253,8 +253,9 @@ def test_contrib_uses_only_public_names() -> None:
     except that Flask-Caching's backend extends the cachelib cache."""
     shared = "caching", "calls", "entries", "keys", "old_deadlines", "opened", "quota", "settings"
     helpers = {f"contrib.{name}" for name in shared}
-    allowed = {"aio", "api.for_adapters", "errors", "runtime.paths", "runtime.systemd", "security.tokens", *helpers}
+    allowed = {"aio", "errors", "runtime.paths", "runtime.systemd", "security.tokens", *helpers}
     allowed |= {"runtime.error_reports", "signals", "text"}
+    allowed |= {module for module in modules() if module.startswith("api.for_adapters")}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]
     assert len(adapters) > 1
     wrong = [

@@ -9,7 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import click
 from msgspec.structs import asdict
 
-from replidict.api.for_adapters import fullest_quotas
+from replidict.api.for_adapters.quotas import fullest_quotas
 from replidict.cli.literals import hint_at_prefix, shown, utf8
 from replidict.cli.options import NodeOptions, as_json_option, node_options, with_connector
 from replidict.cli.output import NO_ANSWER, Failure, print_json, print_table, shortened, size

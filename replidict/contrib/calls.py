@@ -12,7 +12,7 @@ from functools import wraps
 from typing import Any, Protocol, TypeVar, cast
 
 from replidict import AccessDenied, DecodingError, EncodingError, NotCommitted, OutcomeUnknown
-from replidict.api.for_adapters import redacted
+from replidict.api.for_adapters.settings import redacted
 from replidict.contrib.entries import without_key
 from replidict.contrib.opened import Opener, token_has_ended
 from replidict.errors import MissingRight, TooLarge

@@ -31,7 +31,9 @@ from key_value.aio.stores.base import (
 from typing_extensions import override
 
 from replidict import EncodingError, ReplicatedDict
-from replidict.api.for_adapters import Lookup, check_complete, may_write
+from replidict.api.for_adapters.dicts import may_write
+from replidict.api.for_adapters.lookup import Lookup
+from replidict.api.for_adapters.settings import check_complete
 from replidict.contrib.calls import ErrorsWithoutKeys, guarded
 from replidict.contrib.entries import EntriesRead, TimedEntries, ttl_of
 from replidict.contrib.keys import DIGEST_LENGTH, fitted

@@ -7,7 +7,7 @@ import hashlib
 from typing import Any
 
 from replidict import ReplicatedDict
-from replidict.api.for_adapters import fits
+from replidict.api.for_adapters.dicts import fits
 
 
 def digest(name: str) -> str:

@@ -11,7 +11,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from replidict import ReplicatedDict
-from replidict.api.for_adapters import Found, Stored, fits
+from replidict.api.for_adapters.dicts import fits
+from replidict.api.for_adapters.lookup import Found, Stored
 from replidict.contrib.keys import DIGEST_LENGTH, digest
 
 DEADLINES = "replidict.expires/"

@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from replidict import TLS, Options, StorageError
-from replidict.api.for_adapters import OPTION_TYPES, warn_of_missing_unit
+from replidict.api.for_adapters.settings import OPTION_TYPES, warn_of_missing_unit
 from replidict.contrib.opened import open_dict
 from replidict.contrib.settings import SecretFiles, argument_of, listed, merged, read_file, settings_of, with_files
 from replidict.runtime.error_reports import hiding_credentials

@@ -16,7 +16,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoM
 from typing_extensions import override
 
 from replidict import JobCounts, Quota, ReplicatedDict, ReplidictError, Status, __version__
-from replidict.api.for_adapters import copies_everything, expects_confirmation, fullest_quotas, round_trips
+from replidict.api.for_adapters.dicts import copies_everything, expects_confirmation, round_trips
+from replidict.api.for_adapters.quotas import fullest_quotas
 
 ROLES = get_args(get_type_hints(Status)["role"])
 """The values that `Status.role` can have."""

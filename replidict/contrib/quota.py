@@ -8,7 +8,9 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from replidict import NotCommitted, OutcomeUnknown, ReplicatedDict
-from replidict.api.for_adapters import full_prefix, printable, warn_of_quota_size
+from replidict.api.for_adapters.dicts import full_prefix
+from replidict.api.for_adapters.quotas import warn_of_quota_size
+from replidict.api.for_adapters.settings import printable
 from replidict.errors import MissingRight, before_writing
 
 logger = logging.getLogger(__name__)

@@ -43,7 +43,7 @@ from replidict import (
     ReplidictError,
     Transaction,
 )
-from replidict.api.for_adapters import SECONDS_MAX
+from replidict.api.for_adapters.settings import SECONDS_MAX
 from replidict.contrib.keys import digest
 from replidict.contrib.opened import must_reconnect, open_dict
 from replidict.contrib.settings import settings_of

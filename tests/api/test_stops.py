@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from replidict import NotCommitted
-from replidict.api.for_adapters import prefetcher_of
+from replidict.api.for_adapters.messaging import prefetcher_of
 from replidict.local_copy import waiting
 from replidict.local_copy.calls import NOTHING
 from replidict.local_copy.locks import WAITING

@@ -31,7 +31,7 @@ from replidict import (
     Transaction,
     TransactionConflict,
 )
-from replidict.api.for_adapters import BlindWrite
+from replidict.api.for_adapters.writes import BlindWrite
 from replidict.api.transaction_attempts import LOSSES
 from replidict.calls.read_set import ReadSet
 from replidict.fsm.access.rights import lock_of

@@ -25,7 +25,7 @@ from replidict import (
     ReplicatedDict,
     Watch,
 )
-from replidict.api.for_adapters import announce
+from replidict.api.for_adapters.messaging import announce
 from replidict.api.watch import ANY
 from tests.support.clusters import QUICK, Dict, free_addresses, set_timeout, wait_until
 from tests.support.concurrency import in_child, raised_by

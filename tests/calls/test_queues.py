@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from replidict import NotCommitted, ReadTimeout, ReplicatedDict
-from replidict.api.for_adapters import prefetcher_of
+from replidict.api.for_adapters.messaging import prefetcher_of
 from replidict.fsm.queues import key_of
 from tests.support.clusters import standing_still, wait_until
 from tests.support.internals import copy_of

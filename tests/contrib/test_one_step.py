@@ -20,7 +20,7 @@ from django.contrib.sessions.backends.base import UpdateError
 from django.core.cache.backends.redis import RedisSerializer
 
 from replidict import DictFull, EncodingError, ReplicatedDict
-from replidict.api.for_adapters import fits
+from replidict.api.for_adapters.dicts import fits
 from replidict.contrib.cachelib import ReplidictCache
 from replidict.contrib.django import CACHED_DB, PLAIN, TOMBSTONE_TTL, SessionStore
 from replidict.contrib.entries import EntryGone, TimedEntries

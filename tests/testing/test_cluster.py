@@ -27,7 +27,7 @@ from replidict import (
     Transaction,
     TransactionConflict,
 )
-from replidict.api.for_adapters import set_if_present
+from replidict.api.for_adapters.writes import set_if_present
 from replidict.fsm import commands as cmd
 from replidict.local_copy.proposals import Write
 from replidict.testing import Cluster, fail_next, steal_lock

@@ -18,7 +18,8 @@ from kombu.utils.encoding import bytes_to_str
 from typing_extensions import override
 
 from replidict import DictFull, ReplidictError
-from replidict.api.for_adapters import BlindWrite, Lookup
+from replidict.api.for_adapters.lookup import Lookup
+from replidict.api.for_adapters.writes import BlindWrite
 from replidict.contrib.celery.chords import Chord
 from replidict.contrib.celery.chunks import sending_callback
 from replidict.contrib.celery.result_quota import quota_of

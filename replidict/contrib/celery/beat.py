@@ -41,7 +41,7 @@ from celery.schedules import crontab, solar
 from typing_extensions import override
 
 from replidict import ClosedError, EncodingError, ReplicatedDict, ReplidictError, SecurityError, StorageError
-from replidict.api.for_adapters import signal_self, wall_times
+from replidict.api.for_adapters.settings import signal_self, wall_times
 from replidict.contrib.celery.site import PREFIX, URL_SETTINGS, logger, prefix_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import completed, opener, token_has_ended

@@ -16,7 +16,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from replidict import DictFull, DiskFull, Event, HistoryLost, Registration
-from replidict.api.for_adapters import NewValues, announce
+from replidict.api.for_adapters.messaging import NewValues, announce
 from replidict.contrib.celery.chunks import write_in_chunks
 from replidict.contrib.celery.site import ClusterAccess, Dict, logger
 from replidict.errors import ValueTooLarge

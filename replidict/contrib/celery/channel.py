@@ -22,7 +22,9 @@ from kombu.utils import json
 from typing_extensions import override
 
 from replidict import DictFull, DiskFull, JobCounts, ReplidictError
-from replidict.api.for_adapters import BATCH_MAX, Prefetched, Prefetcher, has_failed, has_token, prefetcher_of
+from replidict.api.for_adapters.dicts import has_failed, has_token
+from replidict.api.for_adapters.messaging import prefetcher_of
+from replidict.api.for_adapters.settings import BATCH_MAX, Prefetched, Prefetcher
 from replidict.contrib.celery.broadcasts import BroadcastListener, broadcast, is_pattern
 from replidict.contrib.celery.chunks import Payload, QueueChunks, chunks_of, may_be_split
 from replidict.contrib.celery.etas import EtaLimit

@@ -16,7 +16,8 @@ from contextlib import suppress
 from typing import Any
 
 from replidict import LockLost
-from replidict.api.for_adapters import BlindWrite, Lookup
+from replidict.api.for_adapters.lookup import Lookup
+from replidict.api.for_adapters.writes import BlindWrite
 from replidict.contrib.celery.site import OUTAGE_MAX, PAGE, ClusterAccess, ClusterUnavailable, Dict
 
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from replidict import DictFull, DiskFull
-from replidict.api.for_adapters import wall_times
+from replidict.api.for_adapters.settings import wall_times
 from replidict.contrib.celery.chunks import QueueChunks
 from replidict.contrib.celery.site import ClusterAccess, Dict, logger
 from replidict.contrib.entries import LONGEST

@@ -42,7 +42,8 @@ from replidict import (
     SecurityError,
     StorageError,
 )
-from replidict.api.for_adapters import max_bytes_of, prefixes_to_copy, with_timeout
+from replidict.api.for_adapters.dicts import with_timeout
+from replidict.api.for_adapters.settings import max_bytes_of, prefixes_to_copy
 from replidict.contrib.opened import opener
 from replidict.contrib.settings import CHOICES, is_url, settings_of
 from replidict.errors import MissingRight, QuotaFull, TooManyQueues, ValueTooLarge

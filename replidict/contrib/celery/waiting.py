@@ -12,7 +12,8 @@ from typing import Any
 from celery import exceptions
 
 from replidict import HistoryLost, ReplidictError
-from replidict.api.for_adapters import Lookup, NewValues
+from replidict.api.for_adapters.lookup import Lookup
+from replidict.api.for_adapters.messaging import NewValues
 from replidict.contrib.celery.site import OUTAGE_MAX, RETRY_AFTER, ClusterAccess, ClusterUnavailable, Dict
 
 WATCHES_MAX = 100

@@ -20,7 +20,7 @@ from kombu.exceptions import EncodeError, OperationalError
 
 from replidict import AccessDenied, HistoryLost, NotCommitted, Options, OutcomeUnknown, ReplicatedDict
 from replidict import Queue as JobQueue
-from replidict.api.for_adapters import NewValues, announce
+from replidict.api.for_adapters.messaging import NewValues, announce
 from replidict.calls import prefetch
 from replidict.contrib import opened
 from replidict.contrib.cachelib import ReplidictCache

@@ -1,0 +1,1 @@
+"""Internal features of a dict that the adapters in `replidict.contrib` need."""

@@ -1,0 +1,156 @@
+"""Reads of several keys with their ttls, in one request if the keys are not copied."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, TypeAlias
+
+from replidict.api.core import DictCore
+from replidict.api.replicated_dict import ReplicatedDict
+from replidict.api.views import seconds_until
+from replidict.calls.answers import asking
+from replidict.fsm.access.rights import Touch
+from replidict.fsm.outcomes import Item
+from replidict.local_copy.waiting import Steps, Waiter
+from replidict.messages.queries import Find, Pairs, Query, pack_text
+from replidict.runtime.long_work import in_parts
+
+REQUEST_BYTES = 512 * 1024
+"""A lookup is split into several requests if its keys are larger than this."""
+
+
+@dataclass(slots=True)
+class Stored:
+    """A key that was found."""
+
+    revision: int
+    position: int
+    """The key's place in the insertion order. It changes only if the key is removed and stored again."""
+    ttl: float | None
+    expires: float | None
+    """When the key expires, in seconds on the cluster's clock. Unlike `ttl`, this can be compared between reads."""
+    wall_ms: int
+    """The Unix time at which the key's ttl also ends, or 0 if it has no such time."""
+    value: Callable[[], Any]
+    """Decodes the value."""
+
+
+Found: TypeAlias = dict[str, Stored]
+
+_Located: TypeAlias = tuple[str, Item, int | None, int]
+"""A key, its item, and when it expires on the cluster's clock and by the wall clock."""
+
+
+@dataclass(slots=True)
+class Lookup:
+    """A read for a thread or a coroutine. `linearizable` and `timeout` are as for `ReplicatedDict.get`."""
+
+    d: ReplicatedDict[str, Any]
+    linearizable: bool
+    timeout: float | None
+
+    def keys(self, keys: Sequence[str]) -> Found:
+        """Return those of the keys that exist. From a copy, they are read in the given order."""
+        return self.d._core.run(self._finding, keys)
+
+    async def akeys(self, keys: Sequence[str]) -> Found:
+        """`keys` for a coroutine."""
+        return await self.d.aio._driver.run(self._finding, keys)
+
+    def under(self, prefix: str) -> Found:
+        """Return the keys with a prefix, in insertion order. Their values are not available."""
+        return self.d._core.run(self._listing, prefix)
+
+    async def aunder(self, prefix: str) -> Found:
+        """`under` for a coroutine."""
+        return await self.d.aio._driver.run(self._listing, prefix)
+
+    def to_clear(self, prefix: str, own: str | None = None) -> list[str]:
+        """Return the keys with `prefix` that this process may remove.
+
+        Raises `AccessDenied` unless it may remove all keys with the prefix `own`. Without this check, keys that the
+        token may not read would silently be left behind.
+        """
+        return self.d._core.run(self._clearing, prefix, own)
+
+    async def ato_clear(self, prefix: str, own: str | None = None) -> list[str]:
+        """`to_clear` for a coroutine."""
+        return await self.d.aio._driver.run(self._clearing, prefix, own)
+
+    def _clearing(self, waiter: Waiter, prefix: str, required_prefix: str | None) -> Steps[list[str]]:
+        """Return the keys with `prefix` that this process's token may remove. Raises `AccessDenied` unless it may
+        remove all keys with `required_prefix`."""
+        core = self.d._core
+        yield from waiter.until_readable(core.seconds(self.timeout))
+        access = core.copy.access  # None without a token
+        to_full_key = core.keyspace.full_prefix
+        if required_prefix is not None:
+            core.copy.check_access(Touch("prefix", to_full_key(required_prefix)))
+        if access is not None and not access.visible(to_full_key(prefix)):
+            return []
+        keys = yield from self._listing(waiter, prefix)
+        return [key for key in keys if access is None or access.allows(Touch("key", to_full_key(key)))]
+
+    def _finding(self, waiter: Waiter, keys: Sequence[str]) -> Steps[Found]:
+        core = self.d._core
+        keyspace = core.keyspace
+        yield from waiter.until_readable(core.seconds(self.timeout))  # only then is it known what a token may read
+        if not all(core.copy.copies(keyspace.full_key(key)) for key in keys):
+            encoded = [keyspace.encode(key) for key in keys]
+            return (yield from self._asking(waiter, map(Find, in_parts(encoded, len, REQUEST_BYTES))))
+        yield from self._catching_up(waiter)
+        located = [_locate(core, key) for key in keys]
+        return _lookup_result(core, [each for each in located if each is not None])
+
+    def _listing(self, waiter: Waiter, prefix: str) -> Steps[Found]:
+        core = self.d._core
+        yield from waiter.until_readable(core.seconds(self.timeout))
+        full_prefix = core.keyspace.full_prefix(prefix)
+        if not core.keyspace.lists(full_prefix):
+            return (yield from self._asking(waiter, [Pairs(pack_text(full_prefix), values=False)]))
+        yield from self._catching_up(waiter)
+        pairs = core.keyspace.pairs_with_deadlines(prefix, after=None, limit=None, reverse=False)
+        located = [(key, item, deadline, core.copy.wall_deadline_of(item)) for key, item, deadline in pairs]
+        return _lookup_result(core, located)
+
+    def _catching_up(self, waiter: Waiter) -> Steps[None]:
+        if (wait := self.d._core.wait_before_read(self.linearizable, None, self.timeout)) is not None:
+            yield from wait(waiter)
+
+    def _asking(self, waiter: Waiter, queries: Iterable[Query]) -> Steps[Found]:
+        core = self.d._core
+        located: list[_Located] = []
+        for query in queries:
+            answer = yield from asking(waiter, query, core.seconds(self.timeout), self.linearizable)
+            located += [(core.keyspace.decode(row.key), row, row.deadline, row.wall_ms) for row in answer.rows]
+        return _lookup_result(core, located)
+
+
+def _locate(core: DictCore[str, Any], key: str) -> _Located | None:
+    """Read a copied key with its deadlines. If the key is written between those reads, start again. Otherwise an old
+    value could be returned with a new deadline."""
+    item, _ = core.keyspace.with_deadline(key)
+    while item is not None:
+        wall_ms = core.copy.wall_deadline_of(item)
+        latest_item, deadline = core.keyspace.with_deadline(key)
+        if latest_item is item:
+            return key, item, deadline, wall_ms
+        item = latest_item
+    return None
+
+
+def _lookup_result(core: DictCore[str, Any], located: list[_Located]) -> Found:
+    """Return the result of a lookup, in the dict's insertion order."""
+    return {
+        key: Stored(
+            item.revision,
+            item.position,
+            None if deadline is None else seconds_until(deadline, core.copy),
+            None if deadline is None else deadline / 1000,
+            wall_ms,
+            partial(core.codec.decode, key, item.value),
+        )
+        for key, item, deadline, wall_ms in sorted(located, key=lambda each: each[1].position)
+    }

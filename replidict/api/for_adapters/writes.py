@@ -1,0 +1,200 @@
+"""Writes that the public methods can't make in one step, such as those that also expire by the wall clock."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from replidict.api.core import DictCore
+from replidict.api.replicated_dict import ReplicatedDict
+from replidict.calls.operations import Modifiers
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.local_copy.calls import FIELD_OVERHEAD, Prepared
+from replidict.local_copy.leases import do_nothing, milliseconds
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.waiting import Steps, Waiter
+from replidict.signals import reraise_signal
+
+DEFERRED_MAX = 10_000
+"""While this many writes are queued, `delete_later` adds no more."""
+
+EMPTY_PICKLE = b"}."
+"""A pickled empty dict."""
+
+
+@dataclass(slots=True, repr=False)  # as for `Lookup`
+class DatedWrites:
+    """Writes whose `ttl` also ends by this machine's wall clock (see `commands.Dated`). Otherwise they are like the
+    dict's methods of the same name. Those with an additional "a" are for coroutines."""
+
+    d: ReplicatedDict[str, Any]
+    timeout: float | None
+
+    def set_many(self, values: Mapping[str, Any], ttl: float) -> None:
+        """Store values."""
+        self.d._core.run(self._storing, values, ttl)
+
+    async def aset_many(self, values: Mapping[str, Any], ttl: float) -> None:
+        """See `set_many`."""
+        await self.d.aio._driver.run(self._storing, values, ttl)
+
+    def add(self, key: str, value: Any, ttl: float | None) -> bool:
+        """Store a value if the key is absent, or its deadline has passed."""
+        encoded = self.d._core.keyspace.encode(key)
+        data = self.d._core.codec.encode(value, key)
+        return self._write(cmd.DatedAdd(encoded, data, _ttl_ms(ttl), _now_ms()), len(encoded) + len(data))
+
+    def expire(self, key: str, ttl: float | None) -> bool:
+        """Change or remove a key's ttl, unless its deadline has passed."""
+        encoded = self.d._core.keyspace.encode(key)
+        return self._write(cmd.DatedExpire(encoded, _ttl_ms(ttl), _now_ms()), len(encoded))
+
+    def increment(self, key: str, by: int, ttl: float | None) -> Any:
+        """Add to a counter. `ttl` is used only for a new one."""
+        return self.d._core.run(self._incrementing, key, by, ttl)
+
+    async def aincrement(self, key: str, by: int, ttl: float | None) -> Any:
+        """See `increment`."""
+        return await self.d.aio._driver.run(self._incrementing, key, by, ttl)
+
+    def _write(self, operation: cmd.Dated, size: int) -> bool:
+        core = self.d._core
+        return core.run(Waiter.write, Prepared(operation, size), core.seconds(self.timeout)) is True
+
+    def _storing(self, waiter: Waiter, values: Mapping[str, Any], ttl: float) -> Steps[int]:
+        core = self.d._core
+        return core.operations.set_many(waiter, values, _dated(ttl), core.seconds(self.timeout))
+
+    def _incrementing(self, waiter: Waiter, key: str, by: int, ttl: float | None) -> Steps[Any]:
+        core = self.d._core
+        return core.operations.increment(waiter, key, by, 0, core.seconds(self.timeout), ttl, _now_ms())
+
+
+def _dated(ttl: float) -> Modifiers:
+    ttl_ms = milliseconds(ttl)
+    return Modifiers(ttl_ms, wall_ms=_now_ms() + ttl_ms)
+
+
+def _now_ms() -> int:
+    return int(time.time() * 1000)
+
+
+def _ttl_ms(ttl: float | None) -> int | None:
+    return None if ttl is None else milliseconds(ttl)
+
+
+@dataclass(slots=True)
+class BlindWrite:
+    """A transaction that reads nothing, so it takes one round trip, and its increments never conflict. The dict must
+    have the built-in codec."""
+
+    expected: dict[str, int | None] = field(default_factory=dict)
+    """The revision that each key must have, or None if it must be absent."""
+    values: dict[str, tuple[Any, float | None]] = field(default_factory=dict)
+    """The values to store, each with its ttl."""
+    increments: dict[str, int] = field(default_factory=dict)
+
+    def __or__(self, other: BlindWrite) -> BlindWrite:
+        return BlindWrite(
+            self.expected | other.expected, self.values | other.values, self.increments | other.increments
+        )
+
+    def commit(self, d: ReplicatedDict[str, Any]) -> int | None:
+        """Return the new revision, or None if a key is not as expected."""
+        core = d._core
+        key_of = core.keyspace.encode
+        encode = core.codec.encode
+        writes: list[cmd.Write] = []
+        for key, by in self.increments.items():
+            writes.append(cmd.Increment(key_of(key), encode(by), default=encode(0)))
+        for key, (value, ttl) in self.values.items():
+            put = cmd.Put(key_of(key), encode(value, key))
+            writes.append(put if ttl is None else cmd.Expiring(put, milliseconds(ttl), None))
+        checks = [(key_of(key), revision) for key, revision in self.expected.items()]
+        prepared = prepare_transaction(cmd.Transact(checks, writes))
+        result = core.run(Waiter.write, prepared, core.timeout)
+        if isinstance(result, bytes):  # the key that could not be incremented
+            raise TypeError(f"{core.keyspace.decode(result)!r} should be a counter, but has another value: delete it")
+        # After a conflict, the result is a list of keys.
+        return result if isinstance(result, int) else None
+
+
+def prepare_transaction(operation: cmd.Transact) -> Prepared:
+    """Pair a transaction with its approximate size."""
+    fields = (*operation.named_keys(), *operation.stored_values())
+    return Prepared(operation, sum(len(each) + FIELD_OVERHEAD for each in fields))
+
+
+def set_if_present(d: ReplicatedDict[str, Any], key: str, value: Any, ttl: float | None, timeout: float | None) -> bool:
+    """Store a value in one write if `key` exists with any revision. Returns whether it did exist. The ttl also ends by
+    the wall clock.
+
+    A transaction can require that a key is absent, but not that it is present. So this applies two in one log entry.
+    The first stores a marker for a millisecond if the key is absent, and the second stores the value unless that
+    marker exists.
+
+    A nearly full dict or quota may refuse the marker, but admit the value. It is then deleted by a second write, and
+    can be read until that is applied.
+    """
+    core = d._core
+    key_of = core.keyspace.encode
+    marker = key_of(_new_marker(d, key))
+    put_marker = Modifiers(ttl_ms=1).put_command(marker, _marker_value(d, value))
+    mark = prepare_transaction(cmd.Transact([(key_of(key), None)], [put_marker]))
+
+    store = _storing_unless(core, marker, key, value, ttl)
+    both = Prepared(store.operation, mark.size + store.size, before=mark.operation)
+    result_of_mark = core.run(Waiter.write, both, core.seconds(timeout))
+    if isinstance(result_of_mark, str):  # a refusal, which means that the key was absent
+        d.delete(key, timeout=timeout)
+    return isinstance(result_of_mark, list)  # a conflict, which lists the key
+
+
+def set_unless(
+    d: ReplicatedDict[str, Any], obstacle: str, key: str, value: Any, ttl: float | None, timeout: float | None
+) -> bool:
+    """Store a value in one write unless the key `obstacle` exists. Returns whether it was stored. The ttl also ends by
+    the wall clock."""
+    core = d._core
+    store = _storing_unless(core, core.keyspace.encode(obstacle), key, value, ttl)
+    return isinstance(core.run(Waiter.write, store, core.seconds(timeout)), int)  # a conflict gives a list
+
+
+def _storing_unless(core: DictCore[str, Any], obstacle: bytes, key: str, value: Any, ttl: float | None) -> Prepared:
+    """Return a transaction that stores a value unless the key `obstacle` exists."""
+    modifiers = Modifiers() if ttl is None else _dated(ttl)
+    put = modifiers.put_command(core.keyspace.encode(key), core.codec.encode(value, key))
+    return prepare_transaction(cmd.Transact([(obstacle, None)], [put]))
+
+
+def _new_marker(d: ReplicatedDict[str, Any], key: str) -> str:
+    """Return a key that no other write uses. Only its last 8 characters differ from `key`, and no session id is
+    shorter. So the same token and quota apply, and the marker needs no more room than the session did."""
+    return f"{key[:-8]}~{d._core.copy.consensus.rng.getrandbits(28):07x}"
+
+
+def _marker_value(d: ReplicatedDict[str, Any], session: object) -> bytes:
+    """Return an empty session in the same form as this one, because the program's watches and scans may decode it.
+    A session of type `bytes` is assumed to be a pickle. If the program's codec fails, the built-in one is used."""
+    empty = EMPTY_PICKLE if isinstance(session, bytes) else {}
+    try:
+        return d._core.codec.encode(empty)
+    except Exception:  # noqa: BLE001 -- a program's codec may raise anything
+        reraise_signal()
+        return DEFAULT_CODEC.encode(empty)
+
+
+def delete_later(d: ReplicatedDict[str, Any], keys: Iterable[str]) -> None:
+    """Remove keys as soon as the cluster takes writes, and before this process's later writes and linearizable reads.
+    Never blocks. Nothing is removed if the dict is closed first.
+
+    This also removes what other processes have stored meanwhile, so use it only for copies of data kept elsewhere.
+    """
+    proposals = d._core.copy.proposals
+    for encoded in map(d._core.keyspace.encode, keys):
+        if proposals.queued < DEFERRED_MAX:
+            proposals.submit(Write(cmd.Delete(encoded), len(encoded), do_nothing))
+            proposals.doubt = object()  # so that a linearizable read waits for it
