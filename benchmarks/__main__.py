@@ -28,9 +28,7 @@ from benchmarks.reports.terminal import labels_of
 from benchmarks.suite import BENCHMARKS
 from benchmarks.support.processes import ROOT, exit_on_signals
 
-DESCRIPTION = (
-    "Measure how fast replidict is. Without names, this runs `latency` and `calls`, in about a minute."
-)
+DESCRIPTION = "Measure how fast replidict is. Without names, this runs `latency` and `calls`, in about a minute."
 
 
 def arguments(argv: Sequence[str] | None) -> argparse.Namespace:

@@ -7,7 +7,8 @@ Rules:
 2. A peer's report counts only while that peer is connected. So no report outlives the link that it describes by much
    more than the silence timeout.
 3. The reports explain failures, find second processes (see `raft.duplicates`), spread new addresses (see
-   `raft.addresses`), and show when a tie-breaker should lead (see `raft.policy.handover`). Raft itself doesn't use them.
+   `raft.addresses`), and show when a tie-breaker should lead (see `raft.policy.handover`). Raft itself doesn't use
+   them.
 4. They also name the members that were closed, because a node that joins later may become the leader. A node accepts
    such a report unless it has seen another process of that member.
 """

@@ -1,8 +1,7 @@
 """How both sides of a connection prove that they have the secret, without sending it.
 
-`security.tokens` does so for tokens.
-
 `Security.stretch` derives a shared key from the secret and the cluster id. A client uses the acceptor's cluster id.
+The proofs of a token are in `security.tokens`.
 
 The *transcript* is the SHA-256 hash of both `Hello` frames and the acceptor's certificate. Each `Hello` contains a
 fresh nonce, so a proof is of no use in another connection. If somebody in between changes a `Hello`, or ends TLS with

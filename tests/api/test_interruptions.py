@@ -309,7 +309,7 @@ from replidict import ReplicatedDict, StorageError
 from replidict.api.internals import core_of
 from replidict.client.rpc import Client
 from replidict.messages import client_messages as msg
-from replidict.security import security_for
+from replidict.security.modes import security_for
 
 def fail():
     raise StorageError("the disk failed")

@@ -193,7 +193,7 @@ from unittest import mock
 import pytest
 from django.conf import settings
 from replidict import ReadTimeout
-from replidict.api.for_adapters import Lookup
+from replidict.api.for_adapters.lookup import Lookup
 
 cache = {"BACKEND": "replidict.contrib.django.ReplidictCache", "LOCATION": sys.argv[1], "OPTIONS": {"share": False}}
 settings.configure(CACHES={"default": cache}, SECRET_KEY="x")

@@ -12,11 +12,10 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from replidict.security.certificate_chain import first_expiry
 from replidict.errors import SecurityError
-from replidict.security.modes import DAY
+from replidict.security.certificate_chain import first_expiry
+from replidict.security.modes import DAY, security_for
 from replidict.security.tls import TLS
-from replidict.security.modes import security_for
 
 # The content of `cert` and `ca`, and the certificate that ends the chain's life. Each is "subject/signer/days left".
 # Authorities that differ only in a final digit have the same name, but different keys.

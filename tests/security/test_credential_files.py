@@ -5,9 +5,8 @@ import pytest
 from replidict import ReplicatedDict, SecurityError
 from replidict.contrib.settings import SecretFiles, TokenFile
 from replidict.http.server import token_of
-from replidict.security.secrets import as_typed
-from replidict.security.secrets import read_secret
 from replidict.security.modes import security_for
+from replidict.security.secrets import as_typed, read_secret
 from replidict.security.tokens import new_token, parse_token
 from tests.support.clusters import free_addresses
 from tests.support.command import stdout_of

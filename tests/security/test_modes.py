@@ -232,7 +232,7 @@ def test_encrypted_key_is_refused_without_asking(certificates: Certificates, tmp
     form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
     (tmp_path / "locked.key").write_bytes(key.private_bytes(*form, serialization.BestAvailableEncryption(b"password")))
     program = (
-        "import sys; from replidict.security import TLS, security_for\n"
+        "import sys; from replidict import TLS; from replidict.security.modes import security_for\n"
         "security_for('127.0.0.1:7000', TLS(cert=sys.argv[1], key=sys.argv[2], ca=sys.argv[3]), None, False)"
     )
     done = subprocess.run(
