@@ -65,7 +65,7 @@ class FrozenView(FrozenMapping):
     def hide(self, keys: Iterable[Hashable]) -> None:
         """Exclude these keys from this `FrozenView`. Call this before the first read."""
         for key in keys:
-            self.keep(key, None, False)
+            self.keep(key, present=None, stays=False)  # as if the key had been absent when the view began
             self._count -= 1
 
     def changed_keys(self) -> list[Hashable]:

@@ -67,7 +67,7 @@ class Numbering:
         self._dirty = dirty
 
     def note_job(self, number: int) -> None:
-        """Record that a job has had this number."""
+        """Raise the counter of jobs to this number, unless that is a far jump to above `CHOSEN_MAX`."""
         is_in_sequence = number <= self.last_job + LOST_AT_MOST
         if self.is_active and number > self.last_job and (is_in_sequence or number <= CHOSEN_MAX):
             self.last_job = number
@@ -78,7 +78,7 @@ class Numbering:
         self.note_job(min(lock_token // TOKENS_PER_JOB, CHOSEN_MAX))
 
     def skip(self, lock_token: int) -> None:
-        """Skip the numbers that entries may have had which were lost in a restore or a recovery."""
+        """After a restore or a recovery, skip the numbers that lost jobs and stream entries may have had."""
         self.note_job(self.last_job + LOST_AT_MOST)
         self.pass_unknown_jobs(lock_token)
         for name, stream in [*self.destroyed.items()]:
@@ -103,7 +103,7 @@ class Numbering:
         if len(self.destroyed) > DESTROYED_KEPT:
             oldest, _ = self.destroyed.popitem(last=False)
             self._dirty.add(f"destroyed:{oldest}")
-        if self.dropped.pop(prefix, None):  # only now, because other threads call `dropped_from`
+        if self.dropped.pop(prefix, None):  # last, so that `dropped_from` in another thread finds either record
             self._dirty.add(f"dropped:{prefix}")
 
     def last_destroyed(self, prefix: str) -> int:

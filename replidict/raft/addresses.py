@@ -91,7 +91,7 @@ class Addresses:
                 self.found(link.process.node_id, link.address)
 
     def _learn_acknowledged(self, node_id: str, acknowledged: Acknowledged) -> None:
-        """Store what a peer says that a member has on disk, if that is more than this node knew (rule 3). If this
+        """Store what a peer says that a member has on disk, if that is more than this node knew. If this
         node has no address for that member yet, also take the one that the member had at that time."""
         if self._state.configurations.name_of(node_id) is None:
             return  # it is not a member

@@ -65,6 +65,7 @@ class Callbacks:
         return obstacle
 
     def _begin(self, address: str, obstacle: str) -> str:
+        """Begin to ask who runs at `address`. Returns `obstacle`, the answer to the node until the call has ended."""
         assert self._node_id_at is not None, "a node without a network has no other members"
         self._callbacks[address] = _Callback(self._node_id_at(address), self._clock(), obstacle)
         return obstacle

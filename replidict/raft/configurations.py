@@ -210,10 +210,10 @@ class Configurations:
         for members in reversed(self._known):
             if members.index <= commit_index:
                 return members
-        return self._known[0]  # it was adopted before this node's log had its entry (rule 4)
+        return self._known[0]  # it was adopted from another member, before this node's log had its entry
 
     def note(self, entries: Iterable[Entry]) -> bool:
-        """Put the configurations in new log entries in force (rule 1). Returns whether any was new."""
+        """Put the configurations in new log entries in force, committed or not. Returns whether any was new."""
         count_before = len(self._known)
         for entry in entries:
             # Skip the entry if this node has already adopted that configuration or a later one (rule 4).

@@ -107,8 +107,8 @@ class Superseded:
         )
 
     def _check_founder(self, notice: SupersedeRequest) -> None:
-        """Raise `ReplidictError` unless the founder was a member of this node's cluster (rule 5). A founder that this
-        node doesn't know is believed if it had a newer configuration, because it may have joined in that one."""
+        """Raise `ReplidictError` unless the node that has recovered the cluster (the *founder*) was a member of it. An
+        unknown founder is believed if it had a newer configuration, because it may have joined in that one."""
         state = self._state
         address = state.configurations.name_of(notice.node_id) or state.members.named(notice.address)
         known_id = state.node_id_of(address)

@@ -61,6 +61,7 @@ def _clear_frames(error: BaseException | None, skipped: set[int]) -> None:
 
 
 def _clear_generic_call(caller: FrameType | None) -> None:
-    """`ReplicatedDict[str, int](...)` is called by `typing`, whose frame has a copy of the keyword arguments."""
+    """Remove the keyword arguments, which may be credentials, from the caller's frame if that belongs to `typing`. It
+    keeps a copy of them when it forwards a call such as `ReplicatedDict[str, int](...)`."""
     if caller is not None and caller.f_globals.get("__name__") == "typing":
         caller.f_locals.get("kwargs", {}).clear()

@@ -126,7 +126,7 @@ class Watchdog:
         self._checked_at = now
         if turn != self._turn:
             self._turn = turn
-            self._note_progress(0.0, None)
+            self._note_progress(stalled_for=0.0, sample=None)
             return None
         if elapsed <= INTERVAL + LATE:  # after a late check, the whole process may have been paused
             self._stalled_for += elapsed
@@ -140,7 +140,7 @@ class Watchdog:
         was_reported = self._log_at > self._limit
         # A thread that can't be sampled gets the benefit of the doubt.
         if sample is None or (previous is not None and _has_progressed(previous, sample, elapsed, was_reported)):
-            self._note_progress(LOOK_AFTER, sample)
+            self._note_progress(stalled_for=LOOK_AFTER, sample=sample)  # so that the next check samples again
             return None
         if self._stalled_for < self._limit:
             return None
@@ -159,19 +159,23 @@ class Watchdog:
             self._name, self._stalled_for, sample.description, cause,
         )  # fmt: skip
 
-    def _note_progress(self, seconds: float, sample: Sample | None) -> None:
+    def _note_progress(self, stalled_for: float, sample: Sample | None) -> None:
+        """Record that the thread has made progress, and log that if it was stuck. The time without progress starts over
+        at `stalled_for`, and the next sample is compared with `sample`."""
         if self._stalled_for >= self._limit:
             logger.warning("%s: this node runs again, after it was stuck for %.0f s", self._name, self._stalled_for)
-        self._stalled_for = seconds
+        self._stalled_for = stalled_for
         self._last_sample = sample
         self._log_at = self._limit
 
 
 def _has_progressed(before: Sample, after: Sample, elapsed: float, was_reported: bool) -> bool:
+    """Whether a thread has moved between two samples, or is computing in the storage layer, as in a long SQLite call.
+    `was_reported` says that it has been logged as stuck."""
     if before.place != after.place:
         return True
     if was_reported and sys.platform != "linux":
-        return False
+        return False  # only the whole process's CPU time is known, which a health check would raise
     thread_cpu = after.thread_time - before.thread_time
     process_cpu = after.process_time - before.process_time
     # A thread that shares the GIL with busy ones gets very little time, but one that waits for a disk gets none.

@@ -91,7 +91,7 @@ class Latch:
         lock.acquire()
         self._waiting.append(lock)
         try:
-            if not self.is_set:
+            if not self.is_set:  # `set` may have run meanwhile; otherwise block until it releases the lock
                 acquire(lock, True, -1 if timeout is None else min(max(timeout, 0.0), operating_system.SECONDS_MAX))
         finally:
             try:
@@ -219,6 +219,7 @@ def end_daemons_quietly() -> None:
 
 
 def _unless_daemon(previous_hook: Callable[[Any], object], failure: threading.ExceptHookArgs) -> None:
+    """A `threading.excepthook` that ignores a daemon thread's `ReplidictError`, and passes on anything else."""
     is_daemon = failure.thread is not None and failure.thread.daemon
     if not (is_daemon and issubclass(failure.exc_type, ReplidictError)):
         previous_hook(failure)
@@ -288,7 +289,7 @@ class OwnThread:
         leave_signals_to_others()
         ident = get_ident()
         _names[ident] = self._thread.name
-        # If a node's thread has started this one, a debugger has made an object of its own for it.
+        # If `start` has bypassed `threading`, a debugger may have made another `Thread` object. Mark that one.
         self._mark_for_debuggers(getattr(threading, "_active", {}).get(ident, self._thread))
         try:
             self._target()

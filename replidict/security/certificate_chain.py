@@ -45,8 +45,8 @@ def first_expiry(cert: str | os.PathLike[str], ca: str | os.PathLike[str]) -> Ex
 def _signer_of(
     certificate: x509.Certificate, sent: list[x509.Certificate], trusted: list[x509.Certificate]
 ) -> x509.Certificate | None:
-    """Return a trusted signer, or else the first one that the node sends. If it was renewed, return the copy that
-    lasts longest."""
+    """Return the certificate that has signed `certificate`, or None: one in `trusted`, or else the first in `sent`, the
+    chain that the node sends. Of several renewed copies, return the one that lasts longest."""
     signers = [each for each in trusted if _has_signed(each, certificate)]
     if not signers:
         candidates = [each for each in sent if _has_signed(each, certificate)]

@@ -21,7 +21,7 @@ _MISREAD_MARKS = ("ï»¿", "ÿþ", "þÿ")
 
 
 def typed_secret(saved: bytes) -> bytes:
-    """Return a secret without its file's byte order mark and encoding, unless that would make it too short."""
+    """Return a secret as plain UTF-8 without a byte order mark, or unchanged if that would make it too short."""
     typed = as_typed(saved)
     return typed if len(typed) >= SECRET_MIN_BYTES else saved
 

@@ -63,10 +63,11 @@ def parse_token(text: object) -> Token:
 
 
 def is_holders_proof(proof: bytes, verifier: bytes, transcript: bytes) -> bool:
-    """Whether `proof` is the result of `Token.proof`, for the token of this verifier."""
+    """Whether `proof`, from `Token.proof`, shows that the peer has the token for which the node stores `verifier`."""
     if len(proof) != _KEY_BYTES:
         return False
-    return hmac.compare_digest(hashlib.sha256(_masked(proof, verifier, transcript)).digest(), verifier[:_KEY_BYTES])
+    client_key = _masked(proof, verifier, transcript)  # the verifier begins with the hash of the right one
+    return hmac.compare_digest(hashlib.sha256(client_key).digest(), verifier[:_KEY_BYTES])
 
 
 def nodes_proof(verifier: bytes, transcript: bytes) -> bytes:

@@ -153,7 +153,7 @@ class Clients:
         """Add an authenticated client. If there is no room, disconnect an idle client, or else refuse this one."""
         token_id = connection.session.token_id
         while not self._places.take(token_id, CLIENTS_MAX):
-            # Either the node is full, or the token has used up its share. Then only its own clients can make room.
+            # The node is full, or the token has used up its share, in which case only its own clients can make room.
             is_node_full = self._places.is_within_share(token_id, CLIENTS_MAX)
             idle = [each for each in self._clients.values() if each.idle]
             if is_node_full:
@@ -280,7 +280,7 @@ class Clients:
         return frame(encode(answer))
 
     def deadline(self, number: int, now: float) -> tuple[float, str, str]:
-        """Report a client's timed-out requests. Returns when to disconnect the client if nothing changes, and the
+        """Tell the listener of timed-out requests. Returns when to disconnect the client if nothing changes, and the
         reason's code and text."""
         client = self._clients[number]
         connection = client.connection
@@ -305,6 +305,8 @@ class Clients:
         self._disconnect(connection, FailedAnswer(0, "ReplidictError", why))
 
     def _disconnect(self, connection: SocketConnection, last: FailedAnswer) -> None:
+        """Send a client the error `last`, and close its connection. A token's client with much unsent data is dropped
+        without the error."""
         if connection.session.token_id is not None and connection.queued > BYTES_MAX // CLIENTS_MAX:
             self._drop(connection, "dropped", last.text)  # `check_room` would no longer count its unsent answers
         else:
@@ -358,6 +360,7 @@ def _handshake_progress(connection: SocketConnection) -> tuple[int, bool]:
 
 @lru_cache(2 * UNAUTHENTICATED_MAX)
 def _host_of(remote: str) -> str:
+    """Return the host that an IP address counts as. For IPv6 that is its /64 network, which one host may own."""
     if ":" not in remote:
         return remote
     address = ipaddress.IPv6Address(remote.partition("%")[0])  # without the interface of a link-local address

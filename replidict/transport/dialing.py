@@ -244,6 +244,7 @@ class Dialing:
         return list(peer.remembered)
 
     def _fall_back(self, peer: Pair, now: float, why: str) -> list[Target]:
+        """Return a peer's last known IP addresses, because DNS fails. This is logged once until the next connection."""
         if peer.is_news("remembered"):
             text = f"tries {peer.address} at its last known IP address, because {why}"
             self._log_throttle.log(f"the name of {peer.address}", now, text)

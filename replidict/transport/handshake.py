@@ -513,7 +513,7 @@ class WireSession:
         return True
 
     def _peers_max_frame_bytes(self) -> int:
-        """Return the size limit for the peer's frames after the handshake (rule 1)."""
+        """Return the size limit for the peer's frames after the handshake."""
         if self.farewell is not None:  # a non-member may send only its list of members
             return FIRST_INPUT_MAX_BYTES
         has_requests = self.is_client and not self.keeps_copy
@@ -551,6 +551,7 @@ class WireSession:
         self._send_proof()
 
     def _sides_of_initiator(self, peer: Hello, transcript: bytes) -> _Sides:
+        """Return the proofs for the side that has dialed: the one that it sends, and the one that it expects back."""
         security = self._security
         if (token := security.token) is not None:
             return _Sides(Side(token.proof(transcript)), Side(nodes_proof(token.verifier, transcript)))
@@ -569,6 +570,7 @@ class WireSession:
         self.output.append(frame(encode(Proof(self._sides.ours.proof))))
 
     def _read_hello(self, body: bytearray) -> Hello:
+        """Decode the peer's `Hello`. The version is checked first, because another version's `Hello` may not decode."""
         try:
             preamble = decode_preamble(body)
         except _UNDECODABLE as error:
@@ -653,6 +655,7 @@ class WireSession:
                          "of the other one with empty directories")  # fmt: skip
 
     def _check_client_connection(self, hello: Hello) -> None:
+        """Refuse a client that claims a node id. With `any_name`, check the node's certificate against its `Hello`."""
         if self._called is None and hello.node_id:
             self._refuse("address", "a node needs an address, and a client has no node id")
         if self._any_name:
@@ -709,6 +712,7 @@ class WireSession:
             self._admit_node(self.peer)
 
     def _check_holders_proof(self, proof: Proof, peer: Hello) -> None:
+        """Refuse a client unless it has proved that it holds its token. Then prepare this node's proof in return."""
         if not is_holders_proof(proof.mac, self._verifier, self._transcript):
             self._refuse("token", "the token is wrong, or something between the two sides intercepts TLS")
         self._sides = _Sides(ours=Side(nodes_proof(self._verifier, self._transcript)), theirs=Side())
@@ -730,15 +734,15 @@ class WireSession:
         self.old_secret = self._sides != candidates[0]
 
     def _sides_of_acceptor(self) -> list[_Sides]:
-        """Return the sides for each key that this side accepts."""
+        """Return, for each key that this side accepts, the proof that it would send and the one that it expects."""
         if self._security.mode != "secret":
             return [_Sides(Side(), Side())]
         pairs = (sides_of(key, self._transcript) for key in self._keys)
         return [_Sides(ours=acceptor, theirs=initiator) for initiator, acceptor in pairs]
 
     def _admit_node(self, peer: Hello) -> None:
-        """Refuse an authenticated node if `admit` does. But one that is merely not a member is let in if there is a
-        `farewell` to send it (rule 7)."""
+        """Refuse an authenticated node if the `admit` callback does. But one that is merely not a member is let in if
+        there is a `farewell` to send it: the list of members, after which it is disconnected."""
         if (refusal := self._admit(peer)) is None:
             return
         code, text = refusal

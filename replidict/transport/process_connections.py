@@ -153,7 +153,7 @@ class TcpDialer:
             raise ReplidictError(reason(error)) from error
         with suppress(SecurityError, OSError):  # the old certificates stay in use
             self._security.read_if_replaced()
-        me = NodeIdentity("", "", "", keeps_copy=True)
+        me = NodeIdentity("", "", "", keeps_copy=True)  # a connected process has no address, node id or cluster id
         session = WireSession(me, self._security, called=address, max_frame_bytes=FRAME_MAX)
         connection = SocketConnection(sock, session, split_address(address)[0], address, deadline=inf)
         self._traffic.add(connection)

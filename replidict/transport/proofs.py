@@ -39,7 +39,7 @@ def transcript_of(parts: Iterable[bytes]) -> bytes:
 
 
 def sides_of(key: bytes, transcript: bytes) -> tuple[Side, Side]:
-    """Return the initiator's side and the acceptor's."""
+    """Derive from the shared key what each side authenticates itself with: the initiator, then the acceptor."""
 
     def side(name: bytes) -> Side:
         keys = (hkdf(key, transcript, b"replidict 2 " + name + use) for use in (b" proof", b" refusal"))

@@ -50,7 +50,7 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
         prefixes = self.write if writes else self.read + self.write
         if kind == "cluster":
             return False  # no token may manage the cluster
-        if kind == "listing":  # if it could show no key, it would look empty
+        if kind == "listing":  # refuse a listing with no readable part, or the prefix would seem to have no keys
             return bool(self.visible(str(name)))
         if kind == "lock" and isinstance(name, str) and name.startswith(TRANSACT_LOCK):
             name = _key_of_lock(name)  # the lock that `transact` takes for a key needs the right to that key

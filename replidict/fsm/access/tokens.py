@@ -82,6 +82,7 @@ class TokenTable:
         return None if ttl_ms is None else min(self._clock.now + ttl_ms, LATEST)
 
     def _add(self, token: TokenRecord) -> None:
+        """Index a token's record, and start its timer if it expires."""
         self.sessions.setdefault(token.id, {})
         self.by_id[token.id] = token
         self.by_name[token.access.name] = token
@@ -96,7 +97,7 @@ class TokenTable:
         self._retire(token, why)
 
     def _retire(self, token: TokenRecord, why: str) -> None:
-        """Clean up after a record that is removed or replaced."""
+        """Cancel the deadline of a token's record that is removed or replaced, and note the change for disk and log."""
         if token.deadline is not None:
             self._clock.tokens.set(self._numbers.pop(token.id), None)
         self._dirty.add(f"{TOKEN_ROW}:{token.id}")

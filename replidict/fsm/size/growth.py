@@ -51,7 +51,7 @@ def growth_of(keys: KeyMap, op: cmd.Operation) -> KeyGrowth:
 
 
 def _growth_of_put(keys: KeyMap, key: Hashable, encoded: bytes, value: bytes) -> tuple[int, int]:
-    """A fast path for the most common write, which stores one value without a ttl."""
+    """Return the bytes by which a `Put` grows the dict, and the part of them that is for a new ttl: always 0."""
     item = keys.items.get(key)
     if item is None:
         return _weigh_new_key(keys, key, encoded) + len(value), 0
@@ -71,7 +71,7 @@ def _weigh_new_key(keys: KeyMap, key: Hashable, encoded: bytes) -> int:
 
 
 def total_of(growth: KeyGrowth) -> tuple[int, int]:
-    """Add up the growth of all keys."""
+    """Add up the growth of all keys. Returns the total bytes, and those of them that give existing keys a ttl."""
     added = 0
     for_ttls = 0
     for size, for_ttl in growth.values():
@@ -100,7 +100,7 @@ class Growth:
         self._unique_names: set[tuple[str, str]] = set()  # the prefixes and unique names of the new jobs
 
     def by_key(self) -> KeyGrowth:
-        """Return the growth of each key."""
+        """Return, for each planned key, its growth in bytes, and the part of that for giving an existing key a ttl."""
         growth = {}
         for key, after in with_keep_alive(self._planned.items()):
             before = self._stored_cost(key)
@@ -119,7 +119,7 @@ class Growth:
             case cmd.Fenced():
                 self.plan(op.operation)
             case cmd.Expiring():
-                self.plan(op.operation, _expires(op))
+                self.plan(op.operation, expires=_expires(op))
             case cmd.Put() | cmd.Add() | cmd.SetDefault() | cmd.CompareAndSet() | cmd.Replace():
                 self._store(canonical_key(op.key), op.key, op.value, expires)
             case cmd.Update(items):
@@ -140,6 +140,7 @@ class Growth:
                 assert type(op) in ADD_NOTHING, f"the growth of {type(op).__name__} is unknown"
 
     def _increment(self, op: cmd.Increment) -> None:
+        """Record the size of a key after an increment. A new key may get a ttl; an existing one keeps its expiry."""
         key = canonical_key(op.key)
         old_value = self._keys.items[key].value if self._planned_cost(key) else None
         total = incremented(op, old_value)
@@ -159,7 +160,7 @@ class Growth:
             elif keep_expiry:
                 self._store(key, encoded, value, expires=None)  # the key keeps its ttl or lease
             else:
-                self._store(key, encoded, value, expiring is not None and _expires(expiring))
+                self._store(key, encoded, value, expires=expiring is not None and _expires(expiring))
         self._add_entries(write for write in with_keep_alive(op.writes) if isinstance(write, EntryWrite))
 
     def _add_entries(self, writes: Iterable[EntryWrite]) -> None:
@@ -201,29 +202,31 @@ class Growth:
         key_bytes = self._weigh_key(key, encode_key(key)) + JOB_BYTES * is_job + text_bytes(unique)
         self._planned[key] = _Cost(key_bytes, len(op.value), expires=False)
 
-        # Record the old entries that go. None marks a key as removed.
+        # Mark the old entries that go with None. No stream has more than `number` entries, so that means no limit.
         keep = op.keep if isinstance(op, cmd.Append) else None
         self._series[op.prefix], old_numbers = series.with_last(number, keep, most_removed or number)
         self._planned.update((key_of(op.prefix, each), None) for each in with_keep_alive(old_numbers))
         return len(old_numbers)
 
     def _store(self, key: Hashable, encoded: bytes, value: bytes, expires: bool | None) -> None:
-        """Record a new value. If `expires` is None, the key keeps its ttl or lease."""
+        """Record the size of a key with its new value. If `expires` is None, the key keeps its ttl or lease."""
         cost = self._planned_cost(key)
         if cost is None:
-            cost = _Cost(_weigh_new_key(self._keys, key, encoded), 0, False)  # no value or ttl so far
+            cost = _Cost(_weigh_new_key(self._keys, key, encoded), value=0, expires=False)  # a new key
         self._planned[key] = _Cost(cost.key, len(value), cost.expires if expires is None else expires)
 
     def _planned_cost(self, key: Hashable) -> _Cost | None:
         return self._planned[key] if key in self._planned else self._stored_cost(key)
 
     def _stored_cost(self, key: Hashable) -> _Cost | None:
+        """Return what a key adds to the dict's size before the operation, or None if the key is absent."""
         item = self._keys.items.get(key)
         if item is None:
             return None
         job = self._queues.jobs.get(item.position)
         key_bytes = self._keys.weights.key(item.stored_key) + (0 if job is None else JOB_BYTES + job.text_bytes)
-        return _Cost(key_bytes, len(item.value), item.position in self._keys.coordination.leases.expiring)
+        has_ttl_or_lease = item.position in self._keys.coordination.leases.expiring
+        return _Cost(key=key_bytes, value=len(item.value), expires=has_ttl_or_lease)
 
     def _weigh_key(self, key: Hashable, encoded: bytes) -> int:
         return self._keys.weights.key(compact_key(key, encoded))

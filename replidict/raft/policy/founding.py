@@ -270,8 +270,7 @@ class Newcomer:
         return InitialState(founding.cluster_id, self._node_id, members)
 
     def _join_if_expected(self, members: dict[str, NodeReport]) -> Round:
-        """Ask one of these members to admit this node. With `peers=`, only those that list its address are asked (rule
-        9)."""
+        """Ask one of these members to admit this node. With `peers=`, only those that list its address are asked."""
         hosts = [
             address for address, report in members.items() if not self._peers or _lists_address(report, self._address)
         ]

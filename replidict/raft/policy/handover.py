@@ -283,7 +283,7 @@ class HandoverJudge:
         is long enough (rule 3), and None until then."""
         choice = choose(own_fitness, others)
         if choice is None and own_fitness.just_started:
-            # This node's delay may be too short as well, which must not keep a preferred voter from leading.
+            # After few commits, this node's delay may be too short. Compare again, with none below its latest commit.
             latest = self._commits.latest
             others = {address: _no_faster_than(latest, each) for address, each in others.items()}
             choice = choose(_no_faster_than(latest, own_fitness), others)
@@ -296,7 +296,7 @@ class HandoverJudge:
         return choice
 
     def _note_reason(self, reason: Reason, now: float) -> None:
-        """If the reason differs from that of the last check, set the time until which it must hold (rule 3)."""
+        """If the reason differs from that of the last check, set the time until which it must keep holding."""
         if reason is self._reason:
             return
         self._reason = reason
@@ -414,7 +414,7 @@ class Handover:
         return state.committed_in_term and self._transfer.target is None
 
     def _on_handed_over(self, now: float) -> None:
-        """Note that a transfer has succeeded. Unless it was made for a priority, this node now rests."""
+        """Note that a transfer has succeeded. Unless priorities caused it, refuse to lead again for a while."""
         self._check_at = -inf  # publish the new fitness at once
         self._judge.on_handed_over()
         if self._begun_for not in _PRIORITIES:
@@ -501,7 +501,8 @@ class Handover:
         )
 
     def _may_be_chosen(self, peer: Peer, fitness: Fitness, own_fitness: Fitness, now: float) -> bool:
-        """Whether a peer is fit to take over from this leader (rules 1, 2 and 6). `fitness` is the peer's."""
+        """Whether a peer is healthy and well enough connected to take over from this leader. `fitness` is the
+        peer's."""
         state = self._state
         if peer.address not in state.members.voters or not fitness.willing:
             return False
@@ -513,9 +514,9 @@ class Handover:
         if fitness.links < own_fitness.links:
             return False  # it is connected to fewer members than this node
         if own_fitness.priority == 0:
-            return True  # even a voter on a slow link is a better leader than a tie-breaker
+            return True  # even a voter on a slow link is a better leader than a tie-breaker (priority 0)
         if fitness.priority == 0 and peer.reach.isdisjoint(self._cut_off_voters()):
-            return False  # no voter depends on this tie-breaker
+            return False  # a tie-breaker leads only if it reaches a voter that is otherwise cut off
         return not self._slow_links.is_late(peer)
 
     def _cut_off_voters(self) -> set[str]:
