@@ -206,8 +206,8 @@ class NodeLink(ABC):
             answer(None)
 
     def _verify(self, read_index: int) -> None:
-        """Raise `StorageError` if the cluster's log is shorter than this copy's. That happens if the cluster's
-        directories were replaced with older copies."""
+        """Raise `StorageError` if a read index shows that the cluster's log ends before the entry that this copy had
+        when it connected. That happens if the cluster's directories were replaced with older copies."""
         if read_index < self._index_to_verify:
             raise StorageError(
                 f"the cluster of {self.address} has lost writes that this process has seen: its log ends at entry "

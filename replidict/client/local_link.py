@@ -148,7 +148,7 @@ class LocalLink(NodeLink):
             self.copy.show_when_confirmed(self._is_confirmed())
 
     def _is_confirmed(self) -> bool:
-        """Whether a leader has confirmed the node's copy, and this copy has got that far."""
+        """Whether a leader has confirmed that the node was up to date at some index, and this copy has applied it."""
         report = self.last_status
         return report is not None and report.confirmed_at is not None and self.last_applied >= report.confirmed_at
 
@@ -212,7 +212,7 @@ class LocalLink(NodeLink):
                 self.refusal = None
                 self.copy.on_accepted()
             case msg.AttachRefused(why, try_again):
-                if self.accepted:  # it had accepted this process, so it has failed; retry unless it fails repeatedly
+                if self.accepted:  # a refusal now means that the node has failed: retry, unless it did so recently
                     try_again = clock() >= self._failed_at + FAILS_AGAIN
                     self._failed_at = clock()
                 if not try_again:

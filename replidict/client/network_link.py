@@ -77,7 +77,7 @@ class NetworkLink(NodeLink):
         timeout: float,
     ) -> None:
         """`network` creates a dialer, and the poller that drives its connections. `timeout` is the dict's. `rng`
-        must have no state in this process (see `eras`)."""
+        must use the system's randomness, or clones of this process would draw the same ids (see `eras`)."""
         poller, self._dialer = network()
         super().__init__(machine, poller, addresses[0], clock, rng)
         self._network = network
@@ -100,7 +100,7 @@ class NetworkLink(NodeLink):
         self._stepped_at = clock()
         self._first_status_at: float | None = None  # when the first status arrived on the current connection
         self._loaded_at: float | None = None  # when the first state arrived
-        self._has_shown_old_copy = False  # until that copy has caught up
+        self._has_shown_old_copy = False  # whether readers use a first copy that has not caught up yet
         self._log_throttle = LogThrottle("connected process")
 
     @override
@@ -206,6 +206,7 @@ class NetworkLink(NodeLink):
         self._dialer.tick()
 
     def _check(self, connection: DialedConnection, now: float) -> None:
+        """Leave the node if its connection is lost or the node is unfit. If a ping is due, check its answers."""
         if connection.dead:
             self.move_on(connection.why)
         elif verdict := self._judge.judge_node(connection.received_at):
@@ -235,7 +236,7 @@ class NetworkLink(NodeLink):
         may_move = not (self._changes or self._judge.is_excused)
         if (found := self._way_back.step(self._hello_for_probe, self.last_applied, may_move=may_move)) is not None:
             host, connection = found
-            host.avoid(AVOID_AFTER_RETURN, now)
+            host.avoid(AVOID_AFTER_RETURN, now)  # if the process leaves this host again, it must not return soon
             self.lost()
             self._use(host, connection, now)
 
@@ -246,7 +247,7 @@ class NetworkLink(NodeLink):
 
     def _ping(self, now: float) -> None:
         self._ping_at = now + self._ping_interval
-        self._eras.current()  # so that idle time doesn't look like a gap in the wall clock
+        self._eras.current()  # reads the wall clock, or idle time would look like a restore from a memory snapshot
         if self.post(msg.Ping(now)):
             self._judge.on_ping(now)
         if self._judge.needs_side_ping and self.copy.is_readable:
@@ -258,7 +259,7 @@ class NetworkLink(NodeLink):
 
     @property
     def _has_caught_up(self) -> bool:
-        """Whether the copy has applied the first index that its node is known to have had while it was current."""
+        """Whether this copy has got as far as its node had when that node was first known to be up to date."""
         needed_index = self._judge.health.first_current
         return needed_index is not None and self.last_applied >= needed_index
 
@@ -323,7 +324,7 @@ class NetworkLink(NodeLink):
         self._way_back.close()
         self._first_status_at = None
         self._judge.on_disconnected()
-        self._eras.begin()
+        self._eras.begin()  # this process may have been cloned, so new writes must use a new session
         super().lost()
 
     def _seek(self, now: float) -> None:
@@ -339,7 +340,7 @@ class NetworkLink(NodeLink):
         # The process may have been restored from a memory snapshot while it had no node, so new writes must use a new
         # session (see `eras`).
         self._eras.begin()
-        self._eras.current()  # reads the wall clock, so that the time without a node doesn't begin another era later
+        self._eras.current()  # reads the wall clock, so that the time without a node won't renew the session again
         self._refusal = None
         self._judge.on_connected(now)
         self._ping_at = now + self._ping_interval

@@ -96,9 +96,9 @@ class NodeJudge:
         self._heard_at = now
         self._first_status_at = inf  # when the first status came
         self._has_leader = False
-        self._pings: deque[float] = deque()  # when the unanswered ones were sent, on the process's clock
-        self._oldest_ping = inf  # on the process's clock, for other threads
-        self._oldest_write = inf  # on the process's clock
+        self._pings: deque[float] = deque()  # when the unanswered pings were sent, on the process's clock
+        self._oldest_ping = inf  # the first of `_pings`, for other threads
+        self._oldest_write = inf  # the time of the oldest unconfirmed write, on the process's clock
         self._answered_ping_sent_at = now  # when the last answered ping was sent
         self._excused_until = now  # the wait for an answer counts from here at the earliest
         self._staleness = 0.0  # the age of the node's copy when its last pong arrived
@@ -226,7 +226,7 @@ class NodeJudge:
         return self._overdue_at + self.clock.paused
 
     def _leave_slow_node(self, why: str) -> Verdict:
-        """Return the verdict, and keep the doubled limit for the next node, which may be just as slow."""
+        """Return the verdict for a slow node. Noting the time keeps the raised timeouts in force for the next one."""
         self._last_trouble_at = self.clock.now
         return Verdict(why, is_slow=True)
 
@@ -236,7 +236,8 @@ class NodeJudge:
 
     @property
     def _leaderless_until(self) -> float:
-        """When to leave the node if it still has no leader."""
+        """When to leave the node if it still has no leader. The longer the process has found no leader anywhere, the
+        longer it stays with each node, up to `FAILOVER_AFTER`."""
         if self._first_status_at == inf or not self._has_other():
             return inf
         outage = self._first_status_at - self._led_at
@@ -245,6 +246,7 @@ class NodeJudge:
 
     @property
     def _overdue_at(self) -> float:
+        """When the oldest unanswered ping times out, or the oldest write if a slow link may be what delays it."""
         oldest = self._oldest_ping
         if self._links_delay_writes:
             oldest = min(oldest, self._oldest_write)

@@ -90,7 +90,7 @@ class RemoteReads(Reads):
             read.rows += page.rows
 
     def on_answer(self, answer: Answer) -> None:
-        """Let a read continue."""
+        """Give the node's answer or error to the read that waits for it, and cache some of its values in `recent`."""
         read = self._sent.pop(answer.number, None)
         if isinstance(read, QueryRead):
             read.result = replace(answer, rows=read.rows) if read.rows else answer

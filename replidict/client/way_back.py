@@ -81,8 +81,8 @@ class _Probe:
                 self._on_pong(message)
 
     def _on_pong(self, pong: msg.Pong) -> None:
-        """Judge the node by its answer to a ping. It passes once it is current and has had a leader for
-        `PROBE_SECONDS`."""
+        """Judge the node by its answer to a ping. The node passes the probe once it is up to date and has had a leader
+        for `PROBE_SECONDS`."""
         now = self._clock()
         health = self._health
         health.on_pong(pong, pong.echo, now)

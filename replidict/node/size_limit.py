@@ -68,6 +68,7 @@ def with_size_limit(options: Options, memory: int, address: str) -> Options:
 
 
 def _default_limit(options: Options, memory: int, address: str) -> int:
+    """Return the dict's share of the `memory` bytes that are left after a reserve and the caches."""
     caches = min(options.history_bytes, memory * HISTORY_SHARE) + min(LOG_RESERVE, memory * LOG_SHARE)
     share = (memory - RESERVE - caches) * (SHARE_ALONE if address == NO_NETWORK else SHARE)
     return min(int(max(share, memory * LEAST_SHARE)), 2**40 - 1)
@@ -100,7 +101,7 @@ class LimitKeeper:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether the state has another limit for this node than its options."""
+        """Whether this node's `max_dict_bytes` differs from the limit that the replicated state has for it."""
         state = self._engine.state
         machine = self._machine
         logged = None if machine.size_limit is None else machine.size_limit.members.get(state.address)

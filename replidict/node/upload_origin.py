@@ -67,6 +67,7 @@ class NodeOrigin(UploadOrigin):
 
     @override
     def note_attempt(self, index: int | None) -> None:
+        """Save the first index of a segment that is being uploaded, so that the next run notices a stalled upload."""
         path = self._directory / ATTEMPT
         if index is None:
             remove(path)

@@ -146,7 +146,7 @@ def _make_room_to_open(directory: Path) -> None:
 
 
 def _configure(db: sqlite3.Connection, file: Path, durability: Literal["fsync", "process"]) -> None:
-    """Apply the settings. Raises `StorageError` if SQLite doesn't accept one that durability depends on (rule 2)."""
+    """Apply the settings. Raises `StorageError` if SQLite doesn't accept one that durability depends on."""
     synchronous = 2 if durability == "fsync" else 1  # FULL or NORMAL
     pragmas = [("journal_mode", "WAL", "wal"), ("synchronous", synchronous, synchronous)]
     if FSYNC_STOPS_IN_CACHE:

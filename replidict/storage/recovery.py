@@ -196,7 +196,7 @@ class Survivors:
         return new_identity
 
     def _record_of_recovery(self, now: str) -> schema.Recovered:
-        """Return what the founder remembers about the old cluster (rule 7)."""
+        """Return what the founder remembers about the old cluster, so that it can tell its members to stop."""
         chosen = self.chosen
         earlier_recovery = chosen.recovered
         old_addresses: set[str] = set()
@@ -251,7 +251,7 @@ class Survivors:
         commands = [cmd.encode(only_member)]
         if schema.format_of(db) > schema.FIRST:  # level 1 has neither locks nor `Tick`
             # Make new lock tokens begin far above any that the lost nodes may have given out.
-            commands.append(cmd.encode(cmd.Tick(0, schema.later_number(0))))
+            commands.append(cmd.encode(cmd.Tick(milliseconds=0, token=schema.later_number(0))))
         last_index = chosen.last_index + len(commands)
         rows = [
             (at, term, command, last_index, schema.log_crc(at, term, command, last_index))

@@ -395,7 +395,7 @@ class FileFormat:
             return
         if not has_system_rows(self.number):
             self._db.execute(_CREATE_SYSTEM_ROWS)
-        self._write(2 * level - 2 + self.has_large)
+        self._write(2 * level - 2 + self.has_large)  # two formats per level: without and with large values
 
     def add_large(self) -> None:
         """Add the tables for large values, unless the file already has them. This is part of the caller's

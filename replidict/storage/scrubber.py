@@ -173,7 +173,7 @@ class Scrubber:
         return has_ended
 
     def _read_piece(self) -> bool:
-        """Read a piece. Returns whether it was the last one of a pass."""
+        """Continue the checks for up to `PIECE_BYTES` or `PIECE_SECONDS`. Returns whether the whole file is done."""
         if self._db is None:
             self._db = sqlite3.connect(
                 self._store.file.uri, uri=True, isolation_level=None, timeout=0, check_same_thread=False
@@ -228,7 +228,8 @@ class Scrubber:
         return {each for changes in self._store.table.gathered for each in what(changes)}
 
     def _check_files(self, db: sqlite3.Connection) -> bool:
-        """Continue dropping the file from the cache, and checking the write-ahead log. Returns True when done."""
+        """Continue evicting the database from the system's cache, so that later checks read the disk, and then checking
+        the write-ahead log. Returns True when both are done, or False if this step's time is up."""
         if (wal := self._store.file.wal) is None:
             return True
         self._file_steps = self._file_steps or chain(wal.uncache_database(), self._verify_wal(wal))
@@ -337,6 +338,7 @@ class Scrubber:
             raise self._store.file.broken(f"it should hold {counted(expected, what)}, but has {self._row_count}")
 
     def _check_sessions(self, db: sqlite3.Connection) -> bool:
+        """Compare the next stored sessions with those in memory. Returns whether the table is finished."""
         sessions = self._machine.sessions
         changed = self._unwritten_rows(lambda changes: changes.sessions)
         rows, all_read = self._read_rows(session_rows(db, self._last_row or 0))
@@ -347,6 +349,7 @@ class Scrubber:
         return all_read
 
     def _check_system_rows(self, db: sqlite3.Connection) -> bool:
+        """Compare the next rows of `kept` with those in memory. Returns whether the table is finished."""
         system_rows = self._machine.system_rows
         changed = self._unwritten_rows(lambda changes: changes.system_rows)
         rows, all_read = self._read_rows(read_system_rows(db, self._store.journal.overwrites, self._last_row or ""))

@@ -154,6 +154,7 @@ class _Chain:
     """Verifies the frames of a log, in order. Each checksum continues the one that is stored before it."""
 
     def __init__(self, header: bytes) -> None:
+        """Parse the 32-byte header of a write-ahead log. Its checksum begins the chain that each frame continues."""
         header = header.ljust(HEADER_BYTES, b"\0")
         magic, version, page_bytes = struct.unpack_from(">3I", header)
         self.salts = header[16:24]
@@ -238,7 +239,7 @@ def log_bytes(page_bytes: int) -> int:
     """Return the normal size of the log, in bytes. The log may grow larger temporarily, for example when a snapshot is
     installed. SQLite truncates it to this size the next time it resets the log."""
     size = FRAMES * (FRAME_HEADER_BYTES + page_bytes) + SPARE_BYTES
-    return size + -size % SPARE_BYTES
+    return size + -size % SPARE_BYTES  # rounded up to a multiple of `SPARE_BYTES`
 
 
 def presize(file: Path, page_bytes: int, *, sync_first: bool) -> None:
@@ -462,7 +463,7 @@ class WriteAheadLog:
         self._verified_crcs: dict[int, int] = {}  # of the chunks that `verify` has accepted, by first frame
         self._zeroed_until = 0  # the offset up to which `_fill_ahead` has nothing more to do
         self.must_stay = False
-        """Whether closing must leave the log as it is, because something has failed (rule 6)."""
+        """Whether closing must leave the log as it is, so that the next start copies it again after a failure."""
         self.was_left_behind = False
         """Whether the previous run had left a log, as every run does that is killed or loses power."""
         with ExitStack() as opened:
@@ -474,7 +475,7 @@ class WriteAheadLog:
             """The node's high-water mark, or None if commits are not synced."""
             if synced:
                 self.mark = opened.enter_context(closing(HighWaterMark(file.with_name(high_water_mark.NAME))))
-            share_range(self._database.fileno(), *_DATABASE_IN_USE)
+            share_range(self._database.fileno(), *_DATABASE_IN_USE)  # read locks that tell SQLite the files are in use
             share_range(self._index.fileno(), *_INDEX_IN_USE)
             self._opened = opened.pop_all()
 
@@ -570,8 +571,8 @@ class WriteAheadLog:
         mark.note_wal(self._size(), EXACT)
 
     def _size(self) -> int:
-        """Return the size to record. SQLite truncates a larger log to the normal size by itself. Another program may
-        have truncated it further. Recording that hides no loss, because it also syncs the mark's last index."""
+        """Return the log's size for the high-water mark: at most the normal size, to which SQLite truncates a larger
+        log. If another program has truncated it further, the mark's last index still reveals any lost entries."""
         return min(os.fstat(self._log.fileno()).st_size, log_bytes(self._page_bytes))
 
     def checkpoint(self, db: sqlite3.Connection, mode: Literal["PASSIVE", "TRUNCATE"] = "PASSIVE") -> bool:

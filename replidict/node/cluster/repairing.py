@@ -74,6 +74,7 @@ class Repairer:
             raise _unfinished(repair, refusal) from None
 
     def _check_settings(self) -> Security:
+        """Return the node's security settings. Raises `RepairRefusedError` if its settings rule out a repair."""
         if not self._settings.options.repair:
             raise RepairRefusedError("it was opened with Options(repair=False). Leave that out to allow a repair")
         if self._security is None:

@@ -61,7 +61,8 @@ class RivalCheck:
         self._is_listed = False  # whether the source lists this node
 
     def run(self) -> None:
-        """Raise `RemovedError` if there is a rival, unless it gives up or loses its majority within a moment."""
+        """Raise `RemovedError` if another cluster runs this dict (a *rival*), unless that cluster gives up or loses its
+        majority within a moment."""
         if self._lookup is None or self._lookup.done():
             self._lookup = CallInThread(self._look_up, f"{OWN_THREADS}discover", calls_program=True)
         if self._lookup.wait(self._wait):
@@ -85,7 +86,7 @@ class RivalCheck:
     def _may_give_way(self, rival: Status) -> bool:
         """Whether a rival may be a survivor that has yet to notice the loss of its majority, or a restored node that
         is about to give up."""
-        return bool(rival.peers) or (rival.node_id, rival.address) > self._id_and_address
+        return bool(rival.peers) or (rival.node_id, rival.address) > self._id_and_address  # the higher id gives up
 
     def _ask_all(self, addresses: Iterable[str], keep: Callable[[Status], bool]) -> dict[str, Status]:
         """Ask these addresses in parallel, and return those answers that `keep` accepts."""
@@ -103,7 +104,7 @@ class RivalCheck:
         try:
             with Client(address, security=self._security, timeout=self._wait, any_name=True) as client:
                 if (client.node_id, client.node_address) == self._id_and_address:
-                    self._is_listed = True  # under another name
+                    self._is_listed = True  # this node has reached itself, under another name
                 elif client.lineage.origin == self._origin:
                     return client.request(GetStatusRequest).status
         except WrongRelease as error:
@@ -113,6 +114,7 @@ class RivalCheck:
         return None
 
     def _is_rival(self, status: Status) -> bool:
+        """Whether the other cluster accepts writes, and this node is more than a test of a restore (a *drill*)."""
         accepts_writes = status.leader is not None or not status.peers
         is_drill = not self._is_listed and self._identity.address not in status.peers
         return accepts_writes and not is_drill

@@ -120,7 +120,7 @@ def exchange(sock: socket.socket, message: msg.Leave | msg.GiveWay) -> tuple[byt
     sock.sendall(frame(msg.encode(message)), NO_SIGPIPE)
     if sys.platform == "win32" or loopback.IS_USED:  # the lock can't be sent, so the other process releases it
         return sock.recv(4096), []
-    reply, descriptors, *_ = socket.recv_fds(sock, 4096, 2)
+    reply, descriptors, *_ = socket.recv_fds(sock, bufsize=4096, maxfds=2)
     for descriptor in descriptors:
         os.set_inheritable(descriptor, False)
     return reply, descriptors

@@ -112,12 +112,14 @@ class RepairCoordinator:
         return None
 
     def _has_committed(self, index: int, term: int) -> bool:
-        """Whether this entry is committed here. If either side doesn't know its term id, only the index counts."""
+        """Whether this leader has committed the entry at `index`. `term` is the fingerprint of the entry's term id. If
+        either side doesn't know that id (0), only the index counts."""
         own_term = fingerprint(self._machine.term_ids.at(index))
         return index <= self._state.commit_index and (term == own_term or 0 in (term, own_term))
 
     def _admit(self, question: RepairQuestion) -> RepairVerdict:
-        """Tell a successor that it is a member, unless it has a vote and so must have run before."""
+        """Tell a repaired node that its new id is a member. Refuse if that id is already a voter: a new member begins
+        as a learner, so the node must have run under that id before."""
         if self._name_of(question.new_id) in self._state.members.voters:
             return RepairVerdict("elsewhere", "the repaired node has run before, so this directory is an older copy")
         return RepairVerdict("admitted", members=self._engine.members_are())
@@ -161,12 +163,14 @@ class RepairCoordinator:
         return None if node_id == question.new_id else f"it reaches another node than this one at {question.address}"
 
     def _has_majority_without(self, inquiry: _Inquiry, name: str | None) -> bool:
+        """Whether a majority, not counting the member `name`, has answered a heartbeat since the inquiry began."""
         answered_rounds = self._engine.replication.rounds.answered
         responders = [peer.address for peer, last_round in answered_rounds.items() if last_round > inquiry.round]
         confirming_peers = [address for address in responders if address != name]
         return self._state.members.is_majority([self._state.address, *confirming_peers])
 
     def _may_vote(self, node_id: str) -> bool:
+        """Whether the member with this id may be a voter, because it was not added only to read."""
         members = self._state.members
         if members.autopilot is not None and (forgotten := members.autopilot.find_forgotten(node_id)) is not None:
             return not forgotten.reader

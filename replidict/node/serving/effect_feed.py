@@ -175,7 +175,7 @@ class EffectFeed(Feed):
         self._changed_leases: set[int] = set()
         self._changed_requests: dict[int, None] = {}
         self._changed_keys: dict[Hashable, None] = {}  # copied keys that have changed without an event
-        self._new_pins: dict[Hashable, bytes] = {}  # their keys, also in encoded form
+        self._new_pins: dict[Hashable, bytes] = {}  # the keys of new pins, each with its encoded form
         self._outcomes: list[fx.Effect] = []
         # What is being sent.
         self._update: Stream | None = None
@@ -209,7 +209,7 @@ class EffectFeed(Feed):
             interest = Interest(keys, None if watch.prefix is None else unpack_text(watch.prefix))
             wake = partial(self._on_watch, watch.number)
             self._watches[watch.number] = Tap(history, interest, wake, self._start_of(watch), is_watch=True)
-            self._changed_watches[watch.number] = True
+            self._changed_watches[watch.number] = True  # it is new, so the next update confirms it
         self._track(subscription.leases, dict(subscription.requests))
 
     def _add_prefixes(self, prefixes: Iterable[str]) -> None:
@@ -360,7 +360,7 @@ class EffectFeed(Feed):
 
     def _on_watch(self, number: int) -> None:
         if number in self._watches:
-            self._changed_watches.setdefault(number, False)
+            self._changed_watches.setdefault(number, False)  # True would mean a new watch that needs confirming
             self._notify()
 
     def _notify(self) -> None:
@@ -481,14 +481,15 @@ class EffectFeed(Feed):
         return [*streams, self._lease_states(), [*self._standings()]], is_whole
 
     def _follow_history(self) -> None:
-        """Bring the watch history up to date, which wakes the taps that have new changes."""
+        """Bring the watch history up to date, which wakes its readers that have new changes."""
         history = self._node.history
         if history.waiters.opened:
             history.follow()
             history.wake()
 
     def _take_batches(self, taps: Iterable[Tap]) -> list[Sequence[KeyChange]] | None:
-        """Take the batches of changes that are new for these taps. Returns None if some were dropped."""
+        """Take the batches of changes that these readers of the watch history (*taps*) have not seen yet. Returns None
+        if the history has dropped some of them."""
         history = self._node.history
         batch_ranges = [tap.take() for tap in taps if tap.first is not None]
         starts = [batch_range.start for batch_range in batch_ranges if batch_range is not None]
@@ -605,9 +606,8 @@ class EffectFeed(Feed):
                     yield self._lease_state(lease)
             wall_ms = expiry.wall_ms
             own_deadline = None if lease_number is None else deadline
-            yield fx.Row(
-                item.key, item.value, item.revision, item.position, deadline, lease_number, None, wall_ms, own_deadline
-            )
+            fields = item.key, item.value, item.revision, item.position, deadline, lease_number
+            yield fx.Row(*fields, wall_ms=wall_ms, own_deadline=own_deadline)
 
     def _events(self, watches: dict[int, bool]) -> list[Stream]:
         """Return the streams with the news for these watches. `watches` maps a watch's number to whether it is new."""
@@ -620,10 +620,10 @@ class EffectFeed(Feed):
             after = tap.revision  # `take` advances it
             batch_numbers = tap.take()
             if batch_numbers is None:  # the history has dropped changes that the watch needs
-                streams.append(iter([fx.Watching(number, history.oldest)]))
+                streams.append(iter([fx.Watching(number, oldest=history.oldest)]))
                 continue
             if is_new:
-                streams.append(iter([fx.Watching(number, None)]))  # confirms the watch
+                streams.append(iter([fx.Watching(number, oldest=None)]))  # confirms the watch
             if batch_numbers:
                 first_batch = min(first_batch, batch_numbers.start)
                 streams.append(self._events_of_watch(number, tap.interest, after, batch_numbers, batches))

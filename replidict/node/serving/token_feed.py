@@ -204,7 +204,7 @@ class TokenFeed(EffectFeed):
         return size
 
     def _reserve(self, name: Hashable, size: int) -> None:
-        """Like `_charge`, but raise `WireError` if the allowance would be exceeded."""
+        """Charge `size` bytes to the token's allowance of memory under `name`. Raises `WireError` if they don't fit."""
         if self._allowance.used + size > ALLOWANCE_BYTES:
             raise self._log_excess(f"its processes make this node hold more than {ALLOWANCE_BYTES >> 20} MiB")
         self._charge(name, size)
@@ -406,7 +406,8 @@ class TokenFeed(EffectFeed):
         return operation.needed_level() > self._machine.level
 
     def _checked(self, operation: cmd.Operation) -> cmd.Operation:
-        """Return the operation, or a `RefusedWrite` in its place if it must not reach the log (rule 3)."""
+        """Return the operation, or a `RefusedWrite` in its place if it needs a higher feature level than the cluster
+        has, or has a key or value that is malformed or too large."""
         if self._is_too_new(operation):
             return cmd.RefusedWrite(
                 f"NotCommitted: the cluster has not reached feature level {operation.needed_level()}"
@@ -436,14 +437,15 @@ class TokenFeed(EffectFeed):
 
     @override
     def _begin_update(self) -> Stream:
-        """Begin an update. What it answers stays charged to the allowance until it has been sent."""
+        """Begin an update. The memory for the queries and batches that it answers stays charged to the token's
+        allowance until the update has been sent."""
         answered = self._queries.due()
         self._new_ids = 0
-        if self._access != self._token.access:
+        if self._access != self._token.access:  # `widen` has added rights
             self._grant_rights()
         update = super()._begin_update()
         self._charge("sending", sum(map(self._refund, ["next", *answered])))
-        self._refund("followed")
+        self._refund("followed")  # replace the charge for the leases and requests that the process follows
         self._charge("followed", EFFECT_BYTES * (len(self._leases) - len(self._aliases) + len(self._requests)))
         return chain(update, self._after_update())
 
@@ -461,12 +463,14 @@ class TokenFeed(EffectFeed):
 
     @override
     def _lease_of_row(self, lease: int) -> int:
+        """Return the number under which the process knows a lease. A lease of another owner gets an alias."""
         if lease not in self._aliases and not self._owns(lease):
             self._aliases[lease] = self._next_alias()
         return self._aliases.get(lease, lease)
 
     @override
     def _lease_state(self, lease: int) -> fx.LeaseState:
+        """Describe a lease. One of another owner is reported as ended, unless the process knows it by an alias."""
         if lease not in self._aliases and lease not in self._leases and not self._owns(lease):
             return fx.LeaseState(lease, None)
         state = super()._lease_state(lease)

@@ -52,7 +52,7 @@ def _receive() -> tuple[socket.socket, list[int], list[str]]:
         raise NotImplementedError
     channel = socket.socket(fileno=0)
     channel.setblocking(True)  # it is non-blocking if the program has a default timeout for sockets, or uses gevent
-    size, lock, *_ = socket.recv_fds(channel, 4, 2)
+    size, lock, *_ = socket.recv_fds(channel, bufsize=4, maxfds=2)
     with suppress(RuntimeError):  # no thread can be started, which opening the node will report
         Thread(target=_show_progress, args=(channel, lock[-1]), daemon=True).start()
     return channel, lock, os.fsdecode(channel.recv(int.from_bytes(size, "big"), socket.MSG_WAITALL)).split("\0")

@@ -80,7 +80,7 @@ def parts_of(archive: ArchivePlace) -> dict[Part, PartContent]:
 
 
 def rivals(parts: dict[Part, PartContent]) -> list[Part]:
-    """Return the earlier parts that have the same number as the last one, or were still written after it had begun."""
+    """Return the earlier parts that have the last part's number, or were still written after the last had begun."""
     *earlier, last = parts
     clearly_later = parts[last].began + 2  # the time of a segment is rounded up
     return [part for part in earlier if part.number == last.number or parts[part].files.written >= clearly_later]

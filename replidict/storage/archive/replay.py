@@ -179,7 +179,7 @@ class Replay(StateMachine):
     @override
     def _perform(self, operation: cmd.Operation, checks: TokenGuard | None = None) -> cmd.Result:
         if self._revision == self._limit and type(operation) is cmd.FinishJob:
-            raise _AtLimit  # it forgets the job before it raises the revision
+            raise _AtLimit  # `FinishJob` removes its job before it raises the revision, so stop it here
         return super()._perform(operation, checks)
 
     @override

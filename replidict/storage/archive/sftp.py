@@ -221,7 +221,8 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
             self._replace(old, new)
 
     def _replace(self, old: str, new: str) -> None:
-        """Replace the file at `new`. It is missing for a moment, but only if it differs, as a damaged one does."""
+        """Rename `old` to `new`, which exists. If their contents are equal, only delete `old`. Otherwise `new` is
+        missing for a moment."""
         if self._digest(old) == self._digest(new):
             self.ftp.remove(old)
             return

@@ -211,6 +211,7 @@ class Pipeline:
         return request_id
 
     def _answer_to(self, request_id: int) -> _Answer:
+        """Receive packets until this request is answered. Each has a length, a type, a request id and a body."""
         while request_id not in self._answers:
             length = int.from_bytes(self._receive(4))
             packet = self._receive(length)
@@ -287,10 +288,10 @@ def _parse_attributes(fields: paramiko.Message) -> Attributes:
     flags = fields.get_int()
     size = fields.get_int64() if flags & paramiko.SFTPAttributes.FLAG_SIZE else 0
     if flags & paramiko.SFTPAttributes.FLAG_UIDGID:
-        fields.get_bytes(8)
+        fields.get_bytes(8)  # skip the user and the group
     mode = fields.get_int() if flags & paramiko.SFTPAttributes.FLAG_PERMISSIONS else None
     if flags & paramiko.SFTPAttributes.FLAG_AMTIME:
-        fields.get_bytes(8)
+        fields.get_bytes(8)  # skip the times of access and modification
     if flags & paramiko.SFTPAttributes.FLAG_EXTENDED:
         for _ in range(2 * fields.get_int()):  # names and values
             fields.get_string()

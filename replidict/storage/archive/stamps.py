@@ -63,13 +63,13 @@ class Stamper:
     """Stamps the first write of each second, and of each term. Only the leader's thread uses it."""
 
     def __init__(self, cluster_ms: Callable[[], int], wall_clock: Callable[[], float]) -> None:
-        """`cluster_ms` returns the cluster's time."""
+        """`cluster_ms` returns the cluster's time in milliseconds, and `wall_clock` the Unix time in seconds."""
         self._cluster_ms = cluster_ms
         self._wall_clock = wall_clock
         self._term = 0  # the term of the last stamp
-        self._stamp = Stamp(0.0, 0.0, 0.0, 0)
-        self._last_write_at = 0.0
-        self._second_began = 0.0  # when the second of that write began
+        self._last_stamp = Stamp(time=0.0, previous=0.0, unadjusted=0.0, cluster_ms=0)
+        self._last_write_at = 0.0  # the Unix time of the last write, with or without a stamp
+        self._second_began = 0.0  # `_last_write_at`, rounded down to whole seconds
 
     def __call__(self, command: bytes, term: int) -> bytes:
         """Return the command to append to the log: with a stamp if it is the first write of a second or a term."""
@@ -86,13 +86,13 @@ class Stamper:
         cluster_ms = self._cluster_ms()
         unadjusted = 0.0
         if term != self._term:
-            previous = 0.0
+            previous = 0.0  # unknown, because another leader may have appended the previous write
         else:
-            expected = self._stamp.time + (cluster_ms - self._stamp.cluster_ms) / 1000
+            expected = self._last_stamp.time + (cluster_ms - self._last_stamp.cluster_ms) / 1000
             was_set_back = now < previous or now < expected - SET_BACK
             if was_set_back:
                 unadjusted = max(previous, expected)
         self._term = term
         self._second_began = floor(now)
-        self._stamp = Stamp(now, previous, unadjusted, cluster_ms)
-        return stamped(command, self._stamp)
+        self._last_stamp = Stamp(now, previous, unadjusted, cluster_ms)
+        return stamped(command, self._last_stamp)

@@ -242,7 +242,7 @@ class _FileSystem:
         self._options = {name: _parse_option(name, text) for name, text in query.items()} | credentials
         self._opened: tuple[Any, str] | None = None
         self._connected_at: float | None = None
-        self._credentials: object = None  # `_aws_settings` at that time
+        self._credentials: object = None  # `_aws_settings()` at `_connected_at`
 
     def _connect(self) -> tuple[Any, str]:
         """Create a driver. Returns fsspec's file system, and the archive's path in it."""
@@ -270,7 +270,8 @@ class _FileSystem:
         return files, root.rstrip("/")
 
     def _is_worth_replacing(self) -> bool:
-        """Whether to replace a failed driver. That of an object store is costly, and reconnects by itself."""
+        """Whether to replace a driver that has failed. An object store's driver takes much memory and reconnects by
+        itself, so it is replaced only after `REPLACE_AFTER` seconds, or if the AWS credentials have changed."""
         if self._connected_at is None or clock() >= self._connected_at + REPLACE_AFTER:
             return True
         return self._credentials != _aws_settings()
@@ -428,7 +429,7 @@ class RemoteFolder(ArchivePlace):
                 # This connects again. If the storage can't be reached, the uploader prunes the file later.
                 with suppress(OSError):
                     self.remove(upload_name)
-                self._system.disconnect()  # the retry needs a new driver (rule 5)
+                self._system.disconnect()  # so that the retry connects again, and reads the credentials again
             raise
 
     @override

@@ -197,7 +197,7 @@ class LargeValues:
 
 def _large_spans(index: int, command: bytes) -> Iterator[tuple[int, int]]:
     """Yield the offset and the length of each large value in a log entry's command."""
-    if b"\xc5" not in command and b"\xc6" not in command:
+    if b"\xc5" not in command and b"\xc6" not in command:  # MessagePack's `bin 16` and `bin 32`
         return  # no value has more than 255 bytes, so skip the decoding, which is slow for many short commands
     end = 0
     for value in stored_values(cmd.decode_at(index, command)):
