@@ -37,11 +37,13 @@ class Lock(BaseLock):
 
     @override
     def _taker(self) -> Lifetime:
-        # `gather`, and `wait_for` before Python 3.12, give `acquire` a task of its own, which ends with the call.
+        """Return the lifetime of the task for which the lock is acquired. The lock object is kept alive that long."""
         task = running_task()
         creator = None if self._creator is None else self._creator()
         if task is None or creator is None or creator.get_loop() is not task.get_loop():
             return caller_lifetime()
+        # `gather`, and `wait_for` before Python 3.12, give `acquire` a task of its own, which ends with the call. In
+        # that case, use the task that has created this object.
         only_acquires = getattr(task.get_coro(), "cr_code", None) is Lock.acquire.__code__
         return lifetime_of(creator if only_acquires else task)
 

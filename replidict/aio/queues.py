@@ -212,13 +212,13 @@ class Job(BaseJob[V]):
     def give_back(self, delay: Seconds = 0.0, count: bool = True) -> Coroutine[Any, Any, None]:
         """Give the job back, so that any worker can take it. See `replidict.Job.give_back`."""
         steps = partial(self._give_back, delay=delay, count=count, error=self._current_error())
-        self._unawaited = steps
+        self._unawaited = steps  # if the program forgets to await this call, `__aexit__` runs the steps
         return self._give_back_or_fail(steps)
 
     def fail(self, reason: str | BaseException) -> Coroutine[Any, Any, None]:
         """Mark the job as failed, without further attempts. See `replidict.Job.fail`."""
         steps = partial(self._fail, reason=reason)
-        self._unawaited = steps
+        self._unawaited = steps  # if the program forgets to await this call, `__aexit__` runs the steps
         return self._give_back_or_fail(steps)
 
     async def _give_back_or_fail(self, steps: Callable[[Waiter], Steps[None]]) -> None:

@@ -77,7 +77,7 @@ class Worker(BaseWorker):
             raise self._error
 
     def _on_cancel(self) -> None:
-        """Stop as after a signal, which may be the cause of the cancellation. A second one ends the grace period."""
+        """Stop as after a signal, which may be the cancellation's cause. Cancelling twice ends the grace period."""
         self._is_interrupted = True
         self._interrupt()
         if self._was_cancelled:

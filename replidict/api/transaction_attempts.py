@@ -339,7 +339,8 @@ class Attempts:
             self._turns.before_writes()  # may release this call's own locks, in the same batch as the writes
 
     def _give_way(self, state: TransactionState) -> None:
-        """Raise `TransactionConflict` if others have locked a key that was read, or a prefix that is written to."""
+        """Raise `TransactionConflict` if other transactions have locked a key that this one read, or a prefix that it
+        writes to. They took those locks after repeated conflicts, and may commit first."""
         turns = self._get_turns()
         if turns is None:
             return

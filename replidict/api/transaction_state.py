@@ -274,7 +274,8 @@ class TransactionState:
             commit.operation()  # raises `TooLarge`
 
     def finish_body(self) -> None:
-        """Store the values that the body has changed in place, or object to them. Call this when it has returned."""
+        """Call this when the body has returned. With `writeback`, store the values that it has changed in place. By
+        default, raise or warn (`LostChangeWarning`) if such a change would be lost."""
         if self.values is not None:
             self.values.finish(self.has_writes)
 
@@ -323,7 +324,7 @@ class TransactionState:
             self.reads.changed = yield from self.command().conflicts(waiter, seconds)
 
     def pass_reads_to(self, outer: BodyState) -> None:
-        """Make the transaction in whose body this one has run depend on what this one has read."""
+        """Add this nested transaction's reads to `outer`, the transaction in whose body it has run."""
         commit = self.command()
         for key in [*self.reads.keys]:
             outer.outside_reads.add_key(key, self.reads.find(key))

@@ -40,7 +40,7 @@ def asking(waiter: Waiter, query: q.Query, seconds: float, linearizable: bool = 
 
 
 def before_write(waiter: Waiter, query: q.Query, seconds: float) -> Steps[Answer]:
-    """Like `asking`, for a write that depends on the answer. It fails with `NotCommitted` if there is none."""
+    """Like `asking`, for a write that depends on the answer. Raises `NotCommitted` if that doesn't come in time."""
     try:
         return (yield from asking(waiter, query, seconds))
     except ReadTimeout as error:
@@ -66,8 +66,8 @@ def is_quick(machine: StateMachine, query: q.Query) -> bool:
 
 
 def finds_nothing(machine: StateMachine, query: q.Query) -> bool:
-    """Whether this is a query that precedes a new series, and is sure to have an empty answer. Unlike `answer_to`, this
-    never sorts the dict. Only the node's thread may call it."""
+    """Whether this is one of the queries that precede the creation of a stream or queue, and is sure to find nothing.
+    Unlike `answer_to`, this never sorts the dict. Only the node's thread may call it."""
     match query:
         case q.ReadEntries(prefix, after=0) if prefix not in machine.coordination.queues.series:
             was_destroyed = machine.coordination.queues.numbering.last_destroyed(prefix) > 0
@@ -78,7 +78,7 @@ def finds_nothing(machine: StateMachine, query: q.Query) -> bool:
 
 
 def row_of(machine: StateMachine, item: Item, values: bool = True, job: JobRecord | None = None) -> Row:
-    """Return the row of an answer."""
+    """Describe an item and its expiry as a `Row` of an answer. Without `values`, the row's value is empty."""
     leases = machine.coordination.leases
     value = item.value if values else b""
     if (expiring := leases.expiring.get(item.position)) is None:
@@ -98,7 +98,7 @@ def _answer_find(copy: DictCopy, query: q.Find) -> Answer:
     if expected is not None:
         reads = cmd.TransactUnder(expected.checks, [], expected.whole, ranges=expected.ranges, read_at=-1)
         changed = conflicts_under(machine, reads)
-    return Answer(0, machine.revision, rows, len(items), changed)
+    return Answer(revision=machine.revision, rows=rows, count=len(items), changed=changed)
 
 
 def _answer_pairs(copy: DictCopy, query: q.Pairs) -> Answer:
@@ -110,7 +110,7 @@ def _answer_pairs(copy: DictCopy, query: q.Pairs) -> Answer:
         after = None if query.after is None else q.unpack_text(query.after)
         revision, pairs = pairs_in_order(machine, q.unpack_text(query.prefix), after, query.limit, query.reverse)
         items = [item for _, item in pairs]
-    return Answer(0, revision, [row_of(machine, item, query.values) for item in items])
+    return Answer(revision=revision, rows=[row_of(machine, item, query.values) for item in items])
 
 
 def _answer_count(copy: DictCopy, query: q.Count) -> Answer:

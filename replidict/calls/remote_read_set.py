@@ -57,8 +57,9 @@ class Answers:
         return answer
 
     def fetch(self, waiter: Waiter, seconds: float, is_late: bool) -> Steps[None]:
-        """Get the missing answer within `seconds`. If the transaction `is_late`, it gets only a few answers, so that a
-        body that reads new keys in each run comes to an end."""
+        """Ask the node for the `missing` query, within `seconds`. `is_late` says that the transaction's timeout is
+        over. It then gets at most `FEW` answers in all, so that a body that reads new keys in each run comes to an
+        end."""
         query = self.missing
         self.missing = None
         assert query is not None
@@ -192,8 +193,7 @@ class RemoteReadSet(ReadSet):
             self._confirm_at_node()
 
     def _had_range(self, keys: KeyRange) -> bool:
-        """Ask the node whether a range that was just read was the same at `revision`. The other reads needn't be sent
-        for that."""
+        """Ask the node whether a range that was just read was the same at `revision`. No other read is sent."""
         if not is_storable(keys):
             return False
         answer = self._keyspace.ask(Find([], Expected([], self.revision, [(keys, *self.ranges[keys])])))
@@ -221,6 +221,7 @@ class RemoteReadSet(ReadSet):
             self._outdated = [*map(decode_key, answer.changed)]
 
     def _expected(self) -> Expected:
+        """Describe the transaction's reads for the node to check. If a range can't be sent, the whole dict counts."""
         if self.whole or not all(map(is_storable, self.ranges)):
             return Expected(self.checks, self.revision)
         return Expected(self.checks, None, [(keys, *seen) for keys, seen in self.ranges.items()])

@@ -82,7 +82,8 @@ class Rewrites:
         return None
 
     def _read_after_gap(self, waiter: Waiter, revision: int, seconds: float) -> Steps[None]:
-        """Record the changes that the node still has. A busy node keeps dropping some, so each try starts later."""
+        """Skip the changes that the node has dropped, and record the later ones up to `revision`. A busy node keeps
+        dropping changes, so each attempt skips a larger `margin` of revisions."""
         margin = 0
         while self._position < revision and (lost := (yield from self._read_from_node(waiter, seconds))):
             self._position = min(max(lost.oldest, self._position) + margin, revision)

@@ -17,8 +17,8 @@ Named = TypeVar("Named", LockInfo, TokenInfo)
 
 
 def added_prefix(prefix: str, name: str) -> str:
-    """Return what a sub-dict puts before a name. That is nothing if the name already begins with the prefix, which is
-    how a program with an access token writes those of its locks."""
+    """Return what a sub-dict puts before the name of a lock or token: its prefix, or "" if the name already begins with
+    that. Programs with an access token write the prefix into their locks' names themselves."""
     return "" if name.startswith(prefix) else prefix
 
 

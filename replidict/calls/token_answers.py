@@ -160,7 +160,7 @@ def _answer_from_snapshot(copy: DictCopy, query: q.Pairs | q.Count | q.Last, pre
         key_range = range_after("", after, query.reverse)
         with_values = query.values
     else:
-        key_range = range_after("", None, False)
+        key_range = range_after("", after=None, reverse=False)
         with_values = True
     rows = [row_of(machine, items[key], with_values) for key in key_range.among(items) if key.startswith(prefixes)]
     return _combine_rows(query, revision, rows, len(rows))
@@ -172,7 +172,7 @@ def _combine_rows(query: q.Pairs | q.Count | q.Last, revision: int, rows: list[R
     if isinstance(query, q.Last):
         return Answer(rows=sorted(rows, key=attrgetter("position"))[-1:])
     rows.sort(key=lambda row: str(canonical_key(row.key)), reverse=query.reverse)
-    return Answer(0, revision, rows[: query.limit])
+    return Answer(revision=revision, rows=rows[: query.limit])
 
 
 class _Rule(NamedTuple):

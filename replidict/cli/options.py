@@ -17,7 +17,7 @@ from click.core import ParameterSource
 from typing_extensions import override
 
 from replidict.addresses import is_loopback, member_of, split_address
-from replidict.cli.output import Failure, about_credentials, as_unreachable, note_change, require_stdout
+from replidict.cli.output import DENIED, Failure, about_credentials, as_unreachable, note_change, require_stdout
 from replidict.client.rpc import Client, first_current
 from replidict.errors import ReplidictError
 from replidict.messages import client_messages as msg
@@ -181,9 +181,9 @@ def _read_secret(file: Path) -> bytes:
     try:
         secret = read_secret(file)
     except OSError as error:
-        raise Failure(f"--secret-file: can't read the secret: {error}", 7) from error
+        raise Failure(f"--secret-file: can't read the secret: {error}", DENIED) from error
     if not secret:
-        raise Failure(f"--secret-file: {file} is empty: it must contain the secret that all nodes share", 7)
+        raise Failure(f"--secret-file: {file} is empty: it must contain the secret that all nodes share", DENIED)
     return secret
 
 
@@ -209,13 +209,13 @@ def _read_token(file: Path | None) -> str | None:
             text = token_text(file.read_bytes())
         except OSError as error:
             if PREFIX in str(file):  # don't repeat it
-                raise Failure("--token-file takes the name of a file, not the token itself", 7) from None
-            raise Failure(f"--token-file: can't read the token: {error}", 7) from error
+                raise Failure("--token-file takes the name of a file, not the token itself", DENIED) from None
+            raise Failure(f"--token-file: can't read the token: {error}", DENIED) from error
     try:
         parse_token(text)
     except ValueError:
         where = file or "REPLIDICT_TOKEN"
-        raise Failure(f"{where} must contain one access token, as `replidict token create` prints it", 7) from None
+        raise Failure(f"{where} must contain one access token, as `replidict token create` prints it", DENIED) from None
     return text
 
 
@@ -423,7 +423,8 @@ def with_client(command: Callable[..., None]) -> Callable[..., None]:
 
 @contextmanager
 def unknown_if_interrupted(client: Client) -> Iterator[None]:
-    """A context manager that calls `note_change` at the end of its block if the client has sent a write."""
+    """A context manager that notes at the end of its block whether the client has sent a write. If it has, Ctrl-C or a
+    lost answer gives the exit status `UNKNOWN` (see `note_change`)."""
     try:
         yield
     finally:

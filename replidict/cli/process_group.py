@@ -66,9 +66,9 @@ class ProcessGroup:
             self._cleanup = cleanup.pop_all()
 
     def _adopt_orphans(self, cleanup: ExitStack) -> None:
-        """Have the command's processes become children of this one if the watchdog dies (rule 2)."""
+        """Have this process inherit the command's processes if the watchdog dies, so that it can kill them."""
         self._can_list_descendants = command_watchdog.adopt_orphans()
-        cleanup.callback(command_watchdog.adopt_orphans, False)
+        cleanup.callback(command_watchdog.adopt_orphans, enabled=False)
         # After `exec replidict`, this process may have children of the shell, such as a `tee` for its output.
         self._other_children: set[int] = set()
         if self._can_list_descendants:

@@ -146,13 +146,14 @@ class ReplidictDCS(AbstractDCS):
         return result
 
     def _try(self, function: Callable[[Dict, TimeLeft], T], timeout: float = inf) -> T | Literal[False]:
-        """Like `_call`, but return False if the call fails.
+        """Make a write with `_call`. If it fails, return False in the Patroni daemon, and raise `DCSError` in the
+        command `patronictl`.
 
-        Patroni carries on after such a failure, and a cycle has up to five of these writes. So that a primary still
-        demotes itself in time, those that follow a failure take no longer than `loop_wait` together.
+        The daemon carries on after a failed write, and makes up to five writes in a cycle. After a failure, each gets
+        at most a fifth of `loop_wait`, so that a primary still demotes itself in time.
         """
-        if self._ctl:
-            return self._call(function)  # it would report False as a conflict with somebody else's change
+        if self._ctl:  # this process is `patronictl`, which would report False as a conflict with another's change
+            return self._call(function)
         timeout = min(timeout, self._retry_timeout)
         if self._has_failed:
             timeout = min(timeout, self.loop_wait / 5)

@@ -253,19 +253,20 @@ class FrozenPart(FrozenMapping):
         return self._listed
 
     def changed_keys(self) -> list[str]:
-        """Return the keys that may have changed since that moment."""
+        """Return the keys that may have changed since this mapping was made."""
         if (view := self._view) is None:
             return KeyRange("").among(self._listed)
         return [key[len(self._prefix) :] for key in _changed_under(view, self._prefix)]
 
     @override
     def pairs(self, *, backwards: bool = False) -> Iterator[tuple[Hashable, Item]]:
+        """Yield the pairs in insertion order, or `backwards`. The first is known without listing all keys."""
         key = (self._ends.last if backwards else self._ends.first).removeprefix(self._prefix)
         item = self.get(key)  # None if the key has expired
         if item is not None:
             yield key, item
         pairs = self._list().items()
-        yield from islice(reversed(pairs) if backwards else pairs, int(item is not None), None)
+        yield from islice(reversed(pairs) if backwards else pairs, int(item is not None), None)  # skip that pair
 
     @override
     def __getitem__(self, key: Hashable) -> Item:

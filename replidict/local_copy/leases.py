@@ -243,9 +243,9 @@ class HeldLeases:
         return lease
 
     def _may_reuse(self, lease: HeldLease) -> bool:
-        """Whether a lease is in use or was renewed recently, and belongs to this process alone."""
-        if lease.era is not self._era():
-            return False  # a clone of this process may share it
+        """Whether a new lock may share this lease: it is in use or was renewed recently, and no clone may have it."""
+        if lease.era is not self._era():  # this process may have been cloned since, as with its virtual machine
+            return False
         return bool(lease.users) or self._consensus.clock() < lease.counts_from + REUSE_BEFORE * lease.ttl
 
     def _add_user(self, lease: HeldLease, number: int, on_lost: Callable[[str], object]) -> bool:
@@ -260,8 +260,9 @@ class HeldLeases:
         return True
 
     def drop_user(self, lease: HeldLease | None, number: int) -> None:
-        """Remove a lock from the users of this lease, or of every lease if `lease` is None. A lease without users
-        is not renewed, and expires. If its request has not been sent yet, that is dropped."""
+        """Remove the lock request `number` from the users of `lease`, or of every lease if that is None. A lease
+        without users is not renewed, and expires. If it has not even been requested from the cluster yet, it is dropped
+        at once."""
         for each in list(self._held.values()) if lease is None else [lease]:
             each.users.pop(number, None)
             if (write := each.open_write) is not None and not write.sent and not each.users:
@@ -299,7 +300,7 @@ class HeldLeases:
         """Call this before a write that depends on a lease. If this process has lost the lease, the revocation is
         queued ahead of that write, so the cluster refuses the write even if its own count has not run out yet."""
         if (self.expire_if_overdue(lease) or lease.expired) and not lease.is_ending:
-            self.end([lease.id])  # the thread that has noticed the loss may not have come this far
+            self.end([lease.id])  # another thread may have noticed the loss, but not queued the revocation yet
             lease.is_ending = True
 
     def expire_if_overdue(self, lease: HeldLease) -> bool:
@@ -493,6 +494,7 @@ class HeldLeases:
             self._end_orphans(leases)
 
     def _expire_if_ended(self, number: int) -> None:
+        """Mark the lease with this id as lost if it was granted, and the state machine no longer has it open."""
         lease = self._held.get(number)
         if lease is not None and lease.granted and not self._machine.coordination.clock.is_open(number):
             self.expire(lease, "according to the log, it has expired or was released", revoke=False)

@@ -109,7 +109,7 @@ def _count(
         next_slash = text.find("/", len(under))
         prefix = under if next_slash == -1 else text[: next_slash + 1]
         if (group := subtotals.get(prefix)) is None:
-            if len(subtotals) >= KEYS_PER_BUCKET:  # keep this dict small (rule 1)
+            if len(subtotals) >= KEYS_PER_BUCKET:  # growing or freeing a large dict would hold the GIL too long
                 yield from _sharing_gil(subtotals.values())
                 subtotals.clear()
             group = _Group(0, pack_text(prefix), 0)

@@ -18,5 +18,5 @@ def warn_of_quota_size(d: ReplicatedDict[Any, Any], prefix: str) -> None:
 def fullest_quotas(d: ReplicatedDict[Any, Any], seconds: float) -> list[Quota]:
     """Return the quotas with a plain read, which needs no leader. The fullest come first. One that evicts is meant to
     be full, so it counts as half as full."""
-    all_quotas = d._core.run(quotas.listed, seconds, d._core.keyspace.prefix, False)
+    all_quotas = d._core.run(quotas.listed, seconds, d._core.keyspace.prefix, False)  # linearizable=False
     return sorted(all_quotas, key=lambda quota: quota.used_bytes / quota.max_bytes / (1 + quota.evict), reverse=True)

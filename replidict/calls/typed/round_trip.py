@@ -65,6 +65,8 @@ class RoundTrips:
         return _lost(trip) + by_serializers + self._second_trip_changes(trip, self.usual)
 
     def _read_back(self, value: Any, data: Any) -> Trip:
+        """Encode `data`, the plain form of `value`, load it again, and compare. Raises `Mismatch` if a class
+        changes."""
         encoded = self._encode(data)
         back = self._converter.load(self._decode(encoded))
         found = guarded(differences, value, back)

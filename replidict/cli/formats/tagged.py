@@ -110,7 +110,7 @@ def to_tagged(value: Any) -> Any:
 
 
 def _tagged_scalar(value: Any) -> dict[str, str]:
-    """Tag a value as text if that can be read back exactly, and otherwise as MessagePack (rule 3)."""
+    """Tag a value as text if that can be read back exactly, and otherwise as MessagePack in Base64."""
     name = type(value).__name__
     if name in _READERS:
         text = _text_of(value)
