@@ -89,7 +89,9 @@ def measure(settings: Settings) -> Measured:
                 yield from rows(cluster.system, place, cluster.at(place), calls, settings.pick(0.15, 0.02))
     yield Note("three nodes and one caller; a lock is acquired and released, and a job is put, taken and finished")
     if "etcd" in systems:
-        yield Note("replidict's caller is in the node's process, while etcd's uses grpcio; a PUT goes to etcd's JSON gateway")
+        yield Note(
+            "replidict's caller is in the node's process, while etcd's uses grpcio; a PUT goes to etcd's JSON gateway"
+        )
 
 
 BENCHMARK = Benchmark(

@@ -22,7 +22,7 @@ from replidict.api.scheduling.due_times import DueTimes, Zone
 from replidict.api.streams import BaseStream, Entry, EntryReader, RemoteEntryReader, after_of, entry_reader
 from replidict.api.transaction import Transaction
 from replidict.api.workers import GRACE, BeforeDone
-from replidict.calls.answers import asking
+from replidict.calls.answers import ask_query
 from replidict.fsm import commands as cmd
 from replidict.local_copy.leases import do_nothing
 from replidict.local_copy.waiting import Steps, Waiter
@@ -165,7 +165,7 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
         yield from self._waiter.until_readable(core.timeout)
         if after is None and not is_from_now:
             query = ReadEntries(self._prefix, since=self._copy.first_revision)
-            after = (yield from asking(self._waiter, query, core.timeout)).position
+            after = (yield from ask_query(self._waiter, query, core.timeout)).position
         self._reader = entry_reader(core, self._prefix, after, self._waiter.wake)
         if placeholder.cursor.closed:  # meanwhile, perhaps by another thread
             self.close()

@@ -11,7 +11,7 @@ from typing import Any
 
 from replidict.api.core import DictCore, K, V
 from replidict.api.replicated_dict import ReplicatedDict, SubDict
-from replidict.api.scheduling.records import decode_record, described, records_of
+from replidict.api.scheduling.records import decode_record, describe_schedule, records_of
 from replidict.calls.usage import prepare_usage
 from replidict.calls.value_codec import Typing, ValueCodec
 from replidict.fsm.queues import JobRecord
@@ -159,4 +159,6 @@ def schedules_of(d: ReplicatedDict[Any, Any], prefix: str, limit: int, seconds: 
     folder = records_of(core.keyspace.full_prefix(prefix))
     rows = core.keyspace.ask(Pairs(pack_text(folder), limit=limit), seconds).rows
     records = {core.keyspace.whole.decode(row.key): decode_record(row.value, core.codec.codec) for row in rows}
-    return [described(key.removeprefix(folder), records[key]) for key in sorted(records) if records[key] is not None]
+    return [
+        describe_schedule(key.removeprefix(folder), records[key]) for key in sorted(records) if records[key] is not None
+    ]

@@ -28,7 +28,7 @@ from replidict.runtime.threads import in_node_thread
 from replidict.signals import reraise_signal
 
 
-def asking(waiter: Waiter, query: q.Query, seconds: float, linearizable: bool = False) -> Steps[Answer]:
+def ask_query(waiter: Waiter, query: q.Query, seconds: float, linearizable: bool = False) -> Steps[Answer]:
     """Return the answer to a query: from the copy if it has all keys, and otherwise from the node."""
     copy = waiter.copy
     yield from waiter.before_read(seconds, linearizable)
@@ -40,9 +40,9 @@ def asking(waiter: Waiter, query: q.Query, seconds: float, linearizable: bool = 
 
 
 def before_write(waiter: Waiter, query: q.Query, seconds: float) -> Steps[Answer]:
-    """Like `asking`, for a write that depends on the answer. Raises `NotCommitted` if that doesn't come in time."""
+    """Like `ask_query`, for a write that depends on the answer. Raises `NotCommitted` if that doesn't come in time."""
     try:
-        return (yield from asking(waiter, query, seconds))
+        return (yield from ask_query(waiter, query, seconds))
     except ReadTimeout as error:
         raise NotCommitted(f"this write was not sent, because it needs a read first: {error}") from None
 

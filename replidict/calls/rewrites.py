@@ -16,7 +16,7 @@ from collections.abc import Callable, Hashable, Set
 from contextlib import closing
 from typing import Protocol, TypeAlias
 
-from replidict.calls.answers import asking
+from replidict.calls.answers import ask_query
 from replidict.errors import HistoryLost, ReadTimeout
 from replidict.fsm.outcomes import KeyChange
 from replidict.local_copy.waiting import ANSWER_TIME, Steps, Waiter
@@ -108,7 +108,7 @@ class Rewrites:
         copy = waiter.copy
         try:
             with closing(copy.cursor(self._interest, waiter.wake, self._position)) as cursor:
-                present = (yield from asking(waiter, NOTHING_BUT_ORDER, seconds, linearizable=True)).revision
+                present = (yield from ask_query(waiter, NOTHING_BUT_ORDER, seconds, linearizable=True)).revision
                 deadline = copy.clock() + max(seconds, ANSWER_TIME)
                 while self._position < present:
                     if (found := cursor.read()) is not None:

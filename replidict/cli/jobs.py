@@ -8,7 +8,7 @@ from typing import Literal, get_args
 import click
 
 from replidict.api.queues import JobCounts
-from replidict.api.scheduling.records import decode_record, described, records_of
+from replidict.api.scheduling.records import decode_record, describe_schedule, records_of
 from replidict.cli.literals import hint_at_prefix, json_field, shown, utf8, value_cell
 from replidict.cli.options import NodeOptions, as_json_option, node_options, unknown_if_interrupted
 from replidict.cli.output import Failure, print_json, print_result, print_table, shortened
@@ -134,7 +134,7 @@ def _read_schedules(client: Client, prefix: str) -> list[dict[str, str | None]]:
             continue
         record = decode_record(data)
         if record is not None or data.startswith(LABEL):  # the latter is a record that a custom codec has encoded
-            schedules.append(described(decode(key).removeprefix(records_prefix), record))
+            schedules.append(describe_schedule(decode(key).removeprefix(records_prefix), record))
     return schedules
 
 

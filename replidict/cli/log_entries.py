@@ -20,7 +20,7 @@ SHOWN = 3
 """At most this many writes are shown for each log entry, and at most this many keys for each write."""
 
 
-def described(command: bytes) -> str:
+def describe_command(command: bytes) -> str:
     """Describe the encoded command of a log entry in words."""
     try:
         decoded = cmd.decode(command)

@@ -11,9 +11,7 @@ from weakref import ref
 
 from typing_extensions import override
 
-from replidict.fsm.outcomes import (
-    Item,
-)
+from replidict.fsm.outcomes import Item
 from replidict.fsm.values.equality import canonical_key_of, key_at
 from replidict.runtime.gil import yield_gil
 from replidict.signals import reraise_signal

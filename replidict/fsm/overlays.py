@@ -7,9 +7,7 @@ from typing import Any, NoReturn
 
 from typing_extensions import override
 
-from replidict.fsm.outcomes import (
-    Item,
-)
+from replidict.fsm.outcomes import Item
 from replidict.text import without_contents
 
 

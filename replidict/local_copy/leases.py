@@ -214,7 +214,7 @@ class HeldLeases:
         """Begin to count the ttl of a lease that was granted, or mark it as lost if its request has failed."""
         lease.open_write = None
         if write.result is True:
-            self.acknowledged(lease, write.taken_at)
+            self.on_acknowledged(lease, write.taken_at)
         elif isinstance(write.result, str):  # the state machine has refused it
             lease.refusal = refusal_in(write.result)
             lease.users.clear()
@@ -413,7 +413,7 @@ class HeldLeases:
 
     # -- node's thread -------------------------------------------------------------------------------------------------
 
-    def acknowledged(self, lease: HeldLease, sent: float) -> None:
+    def on_acknowledged(self, lease: HeldLease, sent: float) -> None:
         """Extend a lease whose request or renewal was applied. `sent` is the time at which this process sent it."""
         lease.count_from(max(lease.counts_from, sent))  # do this first: `end_overdue` may run in another thread
         lease.granted = True
@@ -460,7 +460,7 @@ class HeldLeases:
         """Extend the leases that the node has renewed itself. `sent` is the time at which it was asked to."""
         for number in leases:
             if (lease := self._held.get(number)) is not None:
-                self.acknowledged(lease, sent)
+                self.on_acknowledged(lease, sent)
 
     def _renew(self, leases: list[HeldLease], sent: float) -> None:
         """Submit one write that renews these leases. `sent` is the current time, from which their ttl then counts."""
@@ -470,7 +470,7 @@ class HeldLeases:
             self.due = -inf  # makes the next step compute when to renew again
             if write.error is None:
                 for lease in with_keep_alive(leases):
-                    self.acknowledged(lease, sent)
+                    self.on_acknowledged(lease, sent)
 
         self._renewing = True
         self._renewal_sent_at = sent

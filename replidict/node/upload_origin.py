@@ -16,7 +16,7 @@ from replidict.messages.peer_messages import Entry
 from replidict.node.backups import Backups
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
-from replidict.storage.archive.node_files import CHECKED, SEEN, noted
+from replidict.storage.archive.node_files import CHECKED, SEEN, read_note
 from replidict.storage.archive.places import Folder
 from replidict.storage.archive.upload import NodeFacts, UploadOrigin
 from replidict.storage.atomic_files import make_private, owner_only_opener, remove
@@ -44,8 +44,8 @@ class NodeOrigin(UploadOrigin):
         self.stalled_at = None
         with suppress(OSError, ValueError):
             self.stalled_at = int((directory / ATTEMPT).read_bytes())
-        self.seen_folder = noted(directory / SEEN)
-        self.checked_snapshot = noted(directory / CHECKED)
+        self.seen_folder = read_note(directory / SEEN)
+        self.checked_snapshot = read_note(directory / CHECKED)
         for file in directory.glob(f"{UPLOADING}*"):
             remove(file)
 

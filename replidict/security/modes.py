@@ -104,9 +104,8 @@ class Security:
         """Read the certificate files, and use them for all new connections. If this raises `SecurityError`, the
         previous certificates stay in use."""
         if self._files is not None:
-            from replidict.security.certificate_chain import (
-                first_expiry,  # only processes with `tls=` pay for loading it
-            )
+            # Only processes with `tls=` pay for loading this module.
+            from replidict.security.certificate_chain import first_expiry
 
             tls = self._files.current()
             versions = file_versions(tls)  # do this first: the files may be replaced while they are being read

@@ -32,6 +32,7 @@ from replidict.storage import schema
 NAME = "mark"
 WRITE_MARK = "write the file `mark` beside it, which records how far the database has been written"
 """Follows "could not" in a message about a database."""
+
 EXACT = 2**64 - 1
 """The `copied_index` that says that the slots are never stale, because each change of them is synced."""
 

@@ -17,7 +17,7 @@ from replidict.api.archive import reverting
 from replidict.api.internals import core_of
 from replidict.api.scheduling.records import ScheduleRecord, encode_record, records_of
 from replidict.calls import quotas
-from replidict.calls.revert import Reverting, asking
+from replidict.calls.revert import Reverting, ask_query
 from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.options import NO_NETWORK
 from replidict.storage.archive import restoring, value_file
@@ -191,12 +191,12 @@ def test_a_slow_comparison_sees_no_moved_deadline(d, now, monkeypatch):
     monkeypatch.setattr(plan, "_past_now", lambda: past_now() + sum(passed))
 
     def compare(waiter, seconds):
-        # `asking` reads a page of the current keys.
+        # `ask_query` reads a page of the current keys.
         def slowly(_, *arguments, **how):
             passed.append(600_000)
-            return asking(waiter, *arguments, **how)
+            return ask_query(waiter, *arguments, **how)
 
-        monkeypatch.setattr("replidict.calls.revert.asking", slowly)
+        monkeypatch.setattr("replidict.calls.revert.ask_query", slowly)
         later = SimpleNamespace(now=lambda: waiter.copy.cluster_clock.now() + sum(passed))
         copy = SimpleNamespace(cluster_clock=later)
         return plan.compare(SimpleNamespace(copy=copy), seconds)
@@ -301,11 +301,11 @@ def test_the_present_values_are_read_a_few_at_a_time(d, now, monkeypatch):
 
     def measuring(*arguments, **how):
         # Record the size of each page of current values that `revert` reads.
-        answer = yield from asking(*arguments, **how)
+        answer = yield from ask_query(*arguments, **how)
         sizes.append(sum(len(row.value) for row in answer.rows))
         return answer
 
-    monkeypatch.setattr("replidict.calls.revert.asking", measuring)
+    monkeypatch.setattr("replidict.calls.revert.ask_query", measuring)
     # Two keys are added back, three are changed, and one is deleted.
     assert d.revert(past) == (2, 3, 1) and dict(d) == past and max(sizes) < 1_100_000
 

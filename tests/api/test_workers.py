@@ -864,8 +864,8 @@ def test_a_job_that_was_requested_during_an_outage_keeps_its_attempts(d, start, 
     delays = iter([60])
     attempts = []
     # Make the first lease look as if it had been requested 60 seconds before it was granted.
-    acknowledged = leases.acknowledged
-    monkeypatch.setattr(leases, "acknowledged", lambda lease, sent: acknowledged(lease, sent - next(delays, 0)))
+    acknowledged = leases.on_acknowledged
+    monkeypatch.setattr(leases, "on_acknowledged", lambda lease, sent: acknowledged(lease, sent - next(delays, 0)))
     put(d, 1)
     with ExitStack() as stack:
         with standing_still(d):

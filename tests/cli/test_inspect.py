@@ -17,7 +17,7 @@ from unittest.mock import Mock
 import pytest
 
 from replidict import Options, ReplicatedDict
-from replidict.cli.log_entries import described
+from replidict.cli.log_entries import describe_command
 from replidict.errors import StorageError
 from replidict.fsm import commands as cmd
 from replidict.fsm.key_range import KeyRange
@@ -244,7 +244,7 @@ def test_a_newer_format_in_the_log_alone(killed: Path) -> None:
 )
 def test_operations_are_described(operation: cmd.Operation, words: str) -> None:
     """`inspect` describes each kind of write in a few words, and shortens long keys and values."""
-    assert described(cmd.encode(cmd.Batch(1, 1, 0, [operation]))) == words
+    assert describe_command(cmd.encode(cmd.Batch(1, 1, 0, [operation]))) == words
 
 
 def test_other_entries_are_described() -> None:
@@ -257,10 +257,10 @@ def test_other_entries_are_described() -> None:
         (cmd.Batch(1, 2, 1, [cmd.Clear()] * 5), "clear; clear; clear; and 2 more"),
         (cmd.Configuration(["a:1"], ["b:1"]), "voters a:1, learners b:1"),
     ]
-    assert [described(cmd.encode(command)) for command, _ in expected] == [words for _, words in expected]
-    assert described(b"\x00") == "a command unknown to this release: upgrade replidict"
+    assert [describe_command(cmd.encode(command)) for command, _ in expected] == [words for _, words in expected]
+    assert describe_command(b"\x00") == "a command unknown to this release: upgrade replidict"
     enqueued = cmd.Transact([], [cmd.Enqueue(cmd.PutUniqueJob("q/", b"\x01", 0, 0, "u"))])
-    assert described(cmd.encode(cmd.Batch(1, 1, 0, [enqueued]))) == "transaction: put into 'q/' 1 as 'u'"
+    assert describe_command(cmd.encode(cmd.Batch(1, 1, 0, [enqueued]))) == "transaction: put into 'q/' 1 as 'u'"
 
 
 @pytest.mark.parametrize("opened", ["process", "fsync"])

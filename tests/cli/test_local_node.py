@@ -100,7 +100,7 @@ def test_a_program_waits_for_a_provisional_node_that_cannot_answer_yet(stopped, 
         return b"", []  # no answer
 
     monkeypatch.setattr(opening, "ask_holder", ask)
-    node_runner.locked(stopped).close()
+    node_runner.lock_directory(stopped).close()
     assert len(asked) == 3
 
 

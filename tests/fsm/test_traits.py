@@ -8,7 +8,7 @@ from typing import get_args
 import pytest
 from msgspec.structs import asdict, replace
 
-from replidict.cli.log_entries import described
+from replidict.cli.log_entries import describe_command
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.work import work_of
 from replidict.fsm.queues import OtherEntries
@@ -106,7 +106,7 @@ def test_an_operation_does_only_what_it_declares(kind):
         if "leases" not in kind.traits.uses:  # whoever owns a lease may end its locks
             assert all(name.startswith(written) for name, _ in contents(machine) ^ before), operation
         assert kind not in ADD_NOTHING or len(machine.items) <= keys
-        assert described(batch(1, operation))
+        assert describe_command(batch(1, operation))
 
 
 @pytest.mark.parametrize("kind", get_args(cmd.OwnOperation))

@@ -183,7 +183,7 @@ def test_a_follower_that_lost_what_it_acknowledged_gets_it_again(caplog: pytest.
         leader.lead()
         # The follower first has the log of figure 7 in the Raft paper, and then restarts with only 4 entries.
         for log in (FIGURE_7, FIGURE_7[:4]):
-            leader.peer("b").reconnected()
+            leader.peer("b").on_reconnected()
             with a_node(log, term=8) as follower:
                 replicate_whole_log(leader, follower)
         assert "lacks entries that it had acknowledged, up to 11" in caplog.text

@@ -234,7 +234,7 @@ def commit_all(a: Parts) -> None:
     """Have all peers acknowledge the whole log, and commit and apply it."""
     a.outbox.commit_and_send()
     for peer in a.state.peers.values():
-        peer.progress.acknowledged(a.state.log.last_index)
+        peer.progress.on_acknowledged(a.state.log.last_index)
     a.replication.advance_commit_index()
     a.state.last_applied = a.state.commit_index
 

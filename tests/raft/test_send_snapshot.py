@@ -69,7 +69,7 @@ def reply_to(chunk: SnapshotChunk, *, offset: int = 0, installed: bool = False) 
 def reconnect(a: Parts) -> None:
     a.network.sent.clear()
     a.peer("b").on_connected()
-    a.snapshots.reconnected(a.peer("b"))
+    a.snapshots.on_reconnected(a.peer("b"))
 
 
 def test_the_chunks_make_up_the_file_and_entries_follow(a: Parts, tmp_path: Path) -> None:
@@ -217,7 +217,7 @@ def test_a_transfer_continues_after_the_send_queue_was_full(a: Parts) -> None:
 
 def test_a_follower_that_needs_no_snapshot_gets_no_chunks(a: Parts) -> None:
     """A follower that is up to date is sent no snapshot when it reconnects, even if another is getting one."""
-    a.snapshots.reconnected(a.peer("c"))
+    a.snapshots.on_reconnected(a.peer("c"))
     assert not any(isinstance(message, SnapshotChunk) for message in a.sent_to("c"))
 
 

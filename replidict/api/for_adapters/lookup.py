@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 from replidict.api.core import DictCore
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.views import seconds_until
-from replidict.calls.answers import asking
+from replidict.calls.answers import ask_query
 from replidict.fsm.access.rights import Touch
 from replidict.fsm.outcomes import Item
 from replidict.local_copy.waiting import Steps, Waiter
@@ -53,19 +53,19 @@ class Lookup:
 
     def keys(self, keys: Sequence[str]) -> Found:
         """Return those of the keys that exist. From a copy, they are read in the given order."""
-        return self.d._core.run(self._finding, keys)
+        return self.d._core.run(self._find, keys)
 
     async def akeys(self, keys: Sequence[str]) -> Found:
         """`keys` for a coroutine."""
-        return await self.d.aio._driver.run(self._finding, keys)
+        return await self.d.aio._driver.run(self._find, keys)
 
     def under(self, prefix: str) -> Found:
         """Return the keys with a prefix, in insertion order. Their values are not available."""
-        return self.d._core.run(self._listing, prefix)
+        return self.d._core.run(self._list, prefix)
 
     async def aunder(self, prefix: str) -> Found:
         """`under` for a coroutine."""
-        return await self.d.aio._driver.run(self._listing, prefix)
+        return await self.d.aio._driver.run(self._list, prefix)
 
     def to_clear(self, prefix: str, own: str | None = None) -> list[str]:
         """Return the keys with `prefix` that this process may remove.
@@ -73,13 +73,13 @@ class Lookup:
         Raises `AccessDenied` unless it may remove all keys with the prefix `own`. Without this check, keys that the
         token may not read would silently be left behind.
         """
-        return self.d._core.run(self._clearing, prefix, own)
+        return self.d._core.run(self._list_removable, prefix, own)
 
     async def ato_clear(self, prefix: str, own: str | None = None) -> list[str]:
         """`to_clear` for a coroutine."""
-        return await self.d.aio._driver.run(self._clearing, prefix, own)
+        return await self.d.aio._driver.run(self._list_removable, prefix, own)
 
-    def _clearing(self, waiter: Waiter, prefix: str, required_prefix: str | None) -> Steps[list[str]]:
+    def _list_removable(self, waiter: Waiter, prefix: str, required_prefix: str | None) -> Steps[list[str]]:
         """Return the keys with `prefix` that this process's token may remove. Raises `AccessDenied` unless it may
         remove all keys with `required_prefix`."""
         core = self.d._core
@@ -90,40 +90,40 @@ class Lookup:
             core.copy.check_access(Touch("prefix", to_full_key(required_prefix)))
         if access is not None and not access.visible(to_full_key(prefix)):
             return []
-        keys = yield from self._listing(waiter, prefix)
+        keys = yield from self._list(waiter, prefix)
         return [key for key in keys if access is None or access.allows(Touch("key", to_full_key(key)))]
 
-    def _finding(self, waiter: Waiter, keys: Sequence[str]) -> Steps[Found]:
+    def _find(self, waiter: Waiter, keys: Sequence[str]) -> Steps[Found]:
         core = self.d._core
         keyspace = core.keyspace
         yield from waiter.until_readable(core.seconds(self.timeout))  # only then is it known what a token may read
         if not all(core.copy.copies(keyspace.full_key(key)) for key in keys):
             encoded = [keyspace.encode(key) for key in keys]
-            return (yield from self._asking(waiter, map(Find, in_parts(encoded, len, REQUEST_BYTES))))
-        yield from self._catching_up(waiter)
+            return (yield from self._ask(waiter, map(Find, in_parts(encoded, len, REQUEST_BYTES))))
+        yield from self._catch_up(waiter)
         located = [_locate(core, key) for key in keys]
         return _lookup_result(core, [each for each in located if each is not None])
 
-    def _listing(self, waiter: Waiter, prefix: str) -> Steps[Found]:
+    def _list(self, waiter: Waiter, prefix: str) -> Steps[Found]:
         core = self.d._core
         yield from waiter.until_readable(core.seconds(self.timeout))
         full_prefix = core.keyspace.full_prefix(prefix)
         if not core.keyspace.lists(full_prefix):
-            return (yield from self._asking(waiter, [Pairs(pack_text(full_prefix), values=False)]))
-        yield from self._catching_up(waiter)
+            return (yield from self._ask(waiter, [Pairs(pack_text(full_prefix), values=False)]))
+        yield from self._catch_up(waiter)
         pairs = core.keyspace.pairs_with_deadlines(prefix, after=None, limit=None, reverse=False)
         located = [(key, item, deadline, core.copy.wall_deadline_of(item)) for key, item, deadline in pairs]
         return _lookup_result(core, located)
 
-    def _catching_up(self, waiter: Waiter) -> Steps[None]:
+    def _catch_up(self, waiter: Waiter) -> Steps[None]:
         if (wait := self.d._core.wait_before_read(self.linearizable, None, self.timeout)) is not None:
             yield from wait(waiter)
 
-    def _asking(self, waiter: Waiter, queries: Iterable[Query]) -> Steps[Found]:
+    def _ask(self, waiter: Waiter, queries: Iterable[Query]) -> Steps[Found]:
         core = self.d._core
         located: list[_Located] = []
         for query in queries:
-            answer = yield from asking(waiter, query, core.seconds(self.timeout), self.linearizable)
+            answer = yield from ask_query(waiter, query, core.seconds(self.timeout), self.linearizable)
             located += [(core.keyspace.decode(row.key), row, row.deadline, row.wall_ms) for row in answer.rows]
         return _lookup_result(core, located)
 

@@ -35,11 +35,11 @@ class DatedWrites:
 
     def set_many(self, values: Mapping[str, Any], ttl: float) -> None:
         """Store values."""
-        self.d._core.run(self._storing, values, ttl)
+        self.d._core.run(self._store, values, ttl)
 
     async def aset_many(self, values: Mapping[str, Any], ttl: float) -> None:
         """See `set_many`."""
-        await self.d.aio._driver.run(self._storing, values, ttl)
+        await self.d.aio._driver.run(self._store, values, ttl)
 
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Store a value if the key is absent, or its deadline has passed."""
@@ -54,21 +54,21 @@ class DatedWrites:
 
     def increment(self, key: str, by: int, ttl: float | None) -> Any:
         """Add to a counter. `ttl` is used only for a new one."""
-        return self.d._core.run(self._incrementing, key, by, ttl)
+        return self.d._core.run(self._increment, key, by, ttl)
 
     async def aincrement(self, key: str, by: int, ttl: float | None) -> Any:
         """See `increment`."""
-        return await self.d.aio._driver.run(self._incrementing, key, by, ttl)
+        return await self.d.aio._driver.run(self._increment, key, by, ttl)
 
     def _write(self, operation: cmd.Dated, size: int) -> bool:
         core = self.d._core
         return core.run(Waiter.write, Prepared(operation, size), core.seconds(self.timeout)) is True
 
-    def _storing(self, waiter: Waiter, values: Mapping[str, Any], ttl: float) -> Steps[int]:
+    def _store(self, waiter: Waiter, values: Mapping[str, Any], ttl: float) -> Steps[int]:
         core = self.d._core
         return core.operations.set_many(waiter, values, _dated(ttl), core.seconds(self.timeout))
 
-    def _incrementing(self, waiter: Waiter, key: str, by: int, ttl: float | None) -> Steps[Any]:
+    def _increment(self, waiter: Waiter, key: str, by: int, ttl: float | None) -> Steps[Any]:
         core = self.d._core
         return core.operations.increment(waiter, key, by, 0, core.seconds(self.timeout), ttl, _now_ms())
 
@@ -145,7 +145,7 @@ def set_if_present(d: ReplicatedDict[str, Any], key: str, value: Any, ttl: float
     put_marker = Modifiers(ttl_ms=1).put_command(marker, _marker_value(d, value))
     mark = prepare_transaction(cmd.Transact([(key_of(key), None)], [put_marker]))
 
-    store = _storing_unless(core, marker, key, value, ttl)
+    store = _prepare_store_unless(core, marker, key, value, ttl)
     both = Prepared(store.operation, mark.size + store.size, before=mark.operation)
     result_of_mark = core.run(Waiter.write, both, core.seconds(timeout))
     if isinstance(result_of_mark, str):  # a refusal, which means that the key was absent
@@ -159,11 +159,13 @@ def set_unless(
     """Store a value in one write unless the key `obstacle` exists. Returns whether it was stored. The ttl also ends by
     the wall clock."""
     core = d._core
-    store = _storing_unless(core, core.keyspace.encode(obstacle), key, value, ttl)
+    store = _prepare_store_unless(core, core.keyspace.encode(obstacle), key, value, ttl)
     return isinstance(core.run(Waiter.write, store, core.seconds(timeout)), int)  # a conflict gives a list
 
 
-def _storing_unless(core: DictCore[str, Any], obstacle: bytes, key: str, value: Any, ttl: float | None) -> Prepared:
+def _prepare_store_unless(
+    core: DictCore[str, Any], obstacle: bytes, key: str, value: Any, ttl: float | None
+) -> Prepared:
     """Return a transaction that stores a value unless the key `obstacle` exists."""
     modifiers = Modifiers() if ttl is None else _dated(ttl)
     put = modifiers.put_command(core.keyspace.encode(key), core.codec.encode(value, key))

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from replidict.api.scheduling.due_times import DueTimes
 from replidict.api.scheduling.planner import Plan, Planner, is_ahead
 from replidict.api.scheduling.records import ScheduleRecord, decode_record, encode_record, records_of
-from replidict.calls.answers import asking
+from replidict.calls.answers import ask_query
 from replidict.calls.arguments import text_of
 from replidict.calls.encoding import encoded_key
 from replidict.calls.queues import ensure_stream_or_queue
@@ -76,7 +76,7 @@ def remove_record(waiter: Waiter, key: bytes, seconds: float) -> Steps[bool]:
 def remove_records(waiter: Waiter, prefix: str, seconds: float) -> Steps[None]:
     """Remove the records of all schedules of a queue."""
     under = records_of(prefix)
-    if (yield from asking(waiter, Pairs(pack_text(under), limit=1, values=False), seconds)).rows:
+    if (yield from ask_query(waiter, Pairs(pack_text(under), limit=1, values=False), seconds)).rows:
         yield from waiter.write(Prepared(cmd.DeletePrefix(under), len(under)), seconds)
 
 
@@ -146,7 +146,7 @@ class ScheduleLoop:
             yield from waiter.until_readable(self._seconds)
             self._copy.check_access(Touch("entries", self._prefix))
             yield from ensure_stream_or_queue(waiter, self._prefix, jobs=True, seconds=self._seconds)
-            yield from asking(waiter, CountJobs(pack_text(self._prefix)), self._seconds)  # fails for a stream
+            yield from ask_query(waiter, CountJobs(pack_text(self._prefix)), self._seconds)  # fails for a stream
             for _ in range(TRIES):
                 decision = yield from self._read(waiter, may_put=False)
                 if not decision.changes_record or (yield from self._write(waiter, decision)):
@@ -234,7 +234,7 @@ class ScheduleLoop:
 
     def _read(self, waiter: Waiter, *, may_put: bool = True, linearizable: bool = False) -> Steps[_Decision]:
         """Read the record, and plan what to do now. Warns once if the record is in the future."""
-        answer = yield from asking(waiter, Find([self._key]), self._seconds, linearizable)
+        answer = yield from ask_query(waiter, Find([self._key]), self._seconds, linearizable)
         row = answer.rows[0] if answer.rows else None
         stored = None if row is None else decode_record(row.value, self._codec)
         now = self._now()

@@ -40,7 +40,7 @@ class ScheduleRecord(msgspec.Struct, frozen=True):
     """The most recent long period before `last` in which no due time has put a job."""
 
 
-def described(name: str, record: ScheduleRecord | None) -> dict[str, str | None]:
+def describe_schedule(name: str, record: ScheduleRecord | None) -> dict[str, str | None]:
     """Return what the command and the status page show of a schedule, with the times in ISO 8601 and in the zone of
     its cron expression. `record` is None if it can't be decoded here."""
     if record is None:

@@ -82,7 +82,7 @@ PROVISIONAL_WITHIN = 60.0
 the directory until it has loaded the dict."""
 
 
-def taken_over(path: str | os.PathLike[str], seconds: float = GIVE_WAY_WITHIN) -> Directory:
+def take_over_directory(path: str | os.PathLike[str], seconds: float = GIVE_WAY_WITHIN) -> Directory:
     """Lock a directory within this many seconds. If a node process holds the lock, ask it to hand the lock over. It
     does so even if programs are using the dict. The time that it spends loading doesn't count.
 

@@ -46,7 +46,7 @@ from replidict.raft.reconfiguration import Reconfiguration
 from replidict.raft.state import RaftState
 from replidict.runtime.logging_thread import Logger
 
-logger = Logger("replidict.raft.autopilot")  # programs may have configured this name
+logger = Logger(__name__)
 
 FORGOTTEN_MAX = 256
 """How many forgotten members may come back. With more, the configuration might not fit into the message that a

@@ -56,7 +56,7 @@ def node_ids(identity: schema.Identity, recovered: schema.Recovered | None) -> l
     return [identity.node_id, *(each.node_id for each in schema.old_clusters(recovered).values())]
 
 
-def noted(path: Path) -> str | None:
+def read_note(path: Path) -> str | None:
     """Return the text of one of the files about the archive, or None if it can't be read."""
     try:
         return os.fsdecode(path.read_bytes())
@@ -75,7 +75,7 @@ def note_archive(directory: Path, location: str) -> None:
 
 def noted_archive(directory: Path) -> str | None:
     """Return what `note_archive` has recorded, or None."""
-    return noted(directory / LOCATION) or None
+    return read_note(directory / LOCATION) or None
 
 
 def note_routes(directory: Path, location: str, routes: list[Path]) -> None:
@@ -87,7 +87,7 @@ def note_routes(directory: Path, location: str, routes: list[Path]) -> None:
 
 def noted_routes(directory: Path, location: str) -> list[Path]:
     """Return what `note_routes` has recorded, if that was for this archive."""
-    content = noted(directory / ROUTES) or ""
+    content = read_note(directory / ROUTES) or ""
     noted_location, *routes = content.split("\0")
     is_for_location = noted_location == location and bool(routes) and Path(location).is_relative_to(routes[0])
     return [*map(Path, routes)] if is_for_location else []

@@ -61,7 +61,7 @@ def has_vanished(error: Exception) -> bool:
     return isinstance(error.__cause__, FileNotFoundError)
 
 
-def reading(location: str | os.PathLike[str], read: Callable[[Contents], T]) -> T:
+def read_archive(location: str | os.PathLike[str], read: Callable[[Contents], T]) -> T:
     """Call `read` with the current contents of an archive. Retry if a file is deleted while it is being read."""
     for _ in range(TRIES - 1):
         try:
@@ -530,7 +530,7 @@ def _stamps_around(source: Contents, seconds: float) -> list[Stamped]:
             entries = source.read(file)
         except StorageError as error:
             if has_vanished(error):
-                raise  # `reading` lists the archive again
+                raise  # `read_archive` lists the archive again
             continue  # skip a damaged segment, so that earlier states can still be restored
         overlap = max(last_read + 1 - file.first, 0)  # how many of its entries the previous segment had, too
         stamps += _stamps_in(entries[overlap:])

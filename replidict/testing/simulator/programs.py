@@ -80,7 +80,7 @@ class _SimulatedCore(DictCore[Any, Any]):
     @override
     def run(self, steps: Callable[[Waiter, *Arguments], Steps[Returned]], *arguments: *Arguments) -> Returned:
         # `get_many` is the only read that comes here even if it needn't wait.
-        if _is_in_workload() or cast(object, steps) != self.getting_many:
+        if _is_in_workload() or cast(object, steps) != self.get_many:
             _refuse_to_wait()
         return super().run(steps, *arguments)
 

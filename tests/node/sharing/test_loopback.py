@@ -14,7 +14,7 @@ from replidict import ReplicatedDict, ReplidictError, StorageError
 from replidict.api.internals import open_provisionally
 from replidict.client.rpc import Client
 from replidict.messages import copy_messages as msg
-from replidict.node.lifecycle.opening import taken_over
+from replidict.node.lifecycle.opening import take_over_directory
 from replidict.security.modes import Security
 from replidict.storage.directory_lock import is_locked, is_provisional
 from replidict.transport import loopback
@@ -151,7 +151,7 @@ def test_a_node_in_a_program_gives_way(tmp_path):
             assert not is_provisional(tmp_path)
             assert command.increment("n") == 3
             command.close()
-            taken_over(tmp_path).close()  # opens the directory as `replidict serve` does
+            take_over_directory(tmp_path).close()  # opens the directory as `replidict serve` does
 
 
 def test_a_caller_that_gives_no_proof_is_disconnected(tmp_path):

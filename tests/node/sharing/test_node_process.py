@@ -94,7 +94,7 @@ def test_taking_over_waits_while_the_node_loads(tmp_path, begin_with):
     """`replidict serve`, or a program that finds a command's node, gets the directory once that node has loaded."""
     begin_with(COMPUTE)
     with ThreadPoolExecutor(1) as pool, being_started(tmp_path / "d") as finish:
-        taking_over = pool.submit(opening.taken_over, tmp_path / "d", 1.5)
+        taking_over = pool.submit(opening.take_over_directory, tmp_path / "d", 1.5)
         assert not wait([taking_over], 2.5).done
         finish()
         taking_over.result().close()

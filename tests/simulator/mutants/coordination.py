@@ -108,11 +108,11 @@ def a_renewal_counts_from_when_it_was_sent() -> Replacements:
     """A lease is counted from the answer to its renewal, not from the request. After a slow answer, the holder still
     trusts a lock that somebody else has."""
 
-    def acknowledged(self: leases.HeldLeases, lease: leases.HeldLease, sent: float) -> None:
+    def on_acknowledged(self: leases.HeldLeases, lease: leases.HeldLease, sent: float) -> None:
         original(self, lease, self._consensus.clock())
 
-    original = leases.HeldLeases.acknowledged
-    yield leases.HeldLeases, "acknowledged", acknowledged
+    original = leases.HeldLeases.on_acknowledged
+    yield leases.HeldLeases, "on_acknowledged", on_acknowledged
 
 
 @mutant("one holder", scenario=scenarios.one_that_leaves_the_line)

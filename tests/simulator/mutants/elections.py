@@ -239,7 +239,7 @@ def forget_the_clock_of_a_last_life() -> Replacements:
     """After a machine has lost power and its clock has restarted, the node trusts timestamps of the old clock, and
     wrongly considers itself up to date."""
 
-    def reconnected(self: Peer) -> None:
+    def on_reconnected(self: Peer) -> None:
         stamp = getattr(self, "stamp", 0.0)
         original(self)
         self.stamp = stamp
@@ -250,8 +250,8 @@ def forget_the_clock_of_a_last_life() -> Replacements:
             self._fresh_index = message.commit_index
             self._fresh_time = since
 
-    original = Peer.reconnected
-    yield Peer, "reconnected", reconnected
+    original = Peer.on_reconnected
+    yield Peer, "on_reconnected", on_reconnected
     yield read_index.ReadIndex, "on_leader_message", on_leader_message
 
 

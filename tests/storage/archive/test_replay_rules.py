@@ -15,7 +15,7 @@ from replidict.messages.peer_messages import Entry
 from replidict.storage.archive import value_file
 from replidict.storage.archive.files import Files, Owner, SegmentFile, SnapshotFile, latest_time, local_time
 from replidict.storage.archive.places import Folder
-from replidict.storage.archive.replay import TRIES, _stamps_around, best_state, check_when, gap_after, reading
+from replidict.storage.archive.replay import TRIES, _stamps_around, best_state, check_when, gap_after, read_archive
 from replidict.storage.archive.sources import BEGINNING, Contents, Loaded
 from replidict.storage.archive.stamps import Stamp, stamped
 from replidict.storage.offline import Finding
@@ -335,7 +335,7 @@ def test_a_vanished_segment_does_not_hide_a_wrong_clock(monkeypatch):
     archive = Archived(Log(100, 7300, 110, 120), [(1, 4), (5, 6)])
     archive.errors[5] = [FileNotFoundError()] * (TRIES - 1)
     monkeypatch.setattr("replidict.storage.archive.replay.open_source", lambda location: archive)
-    assert reading("archive", lambda source: source.revision(after(115))) is None
+    assert read_archive("archive", lambda source: source.revision(after(115))) is None
 
 
 @pytest.mark.parametrize("wrong", [FUTURE, -86_400, -EPOCH + 5])

@@ -13,7 +13,7 @@ from replidict.node.lifecycle import node_runner
 from replidict.runtime.operating_system import boot_id, clock
 from replidict.storage.archive import upload
 from replidict.storage.archive.checking import check_archive
-from replidict.storage.archive.replay import reading
+from replidict.storage.archive.replay import read_archive
 from tests.support.clusters import QUICK
 from tests.support.command import stdout_of
 
@@ -231,7 +231,7 @@ def test_histories_that_overlap_are_not_restored(tmp_path, monkeypatch):
         with pytest.raises(StorageError, match=f"overlap.*{rehearsal.name}.*{real.name}"):
             ReplicatedDict.restore(archive, tmp_path / "new", at=at)
     assert not (tmp_path / "new").exists()
-    checked = reading(archive, partial(check_archive, progress=lambda done: None))
+    checked = read_archive(archive, partial(check_archive, progress=lambda done: None))
     assert checked.latest is None and "overlap" in checked.damage[0]
 
     # The real cluster is restored. Its successor can be restored in its turn, but not a state of the rehearsal.
