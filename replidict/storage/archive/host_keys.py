@@ -149,8 +149,9 @@ class HostKeyCheck(paramiko.MissingHostKeyPolicy):  # type: ignore[misc]  # para
                 raise self._refusal(f"is revoked in line {line.number} of {line.file}", "Give the server a new key")
         if any(presented.get(line.marker) == line.key for line in self._trusted_lines):
             return
-        if self._exact_lines:
+        if self._exact_lines:  # `known_hosts` lists this host and port, but doesn't vouch for this key
             raise self._mismatch(self._exact_lines[0])
+        # The server is unknown. By default, its first key is trusted, and kept in `_unsaved` if it can't be saved.
         if self._if_unknown is not None:
             self._if_unknown.missing_host_key(client, self._name, key)
         elif _unsaved.get(self._name, key) != key:
