@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime as dt
 import logging
 import queue
@@ -9,6 +10,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from enum import Enum, StrEnum
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,6 +20,7 @@ import pytest
 from apscheduler.events import EVENT_JOB_EXECUTED, EVENT_JOB_MISSED
 from apscheduler.job import Job
 from apscheduler.jobstores.base import JobLookupError
+from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
 from apscheduler.triggers.base import BaseTrigger
 from apscheduler.triggers.calendarinterval import CalendarIntervalTrigger
@@ -530,6 +533,62 @@ def test_the_wait_for_the_leadership_does_not_count_against_the_default_grace_ti
         shut_down(scheduler)
 
 
+@pytest.fixture
+def clocked(leading, monkeypatch):
+    """An empty store that has led for an hour at `NOW`, and its clock, which stands until `clock.now` is changed."""
+    store, _ = leading
+    store.remove_all_jobs()
+    store._running_since = (NOW - HOUR).timestamp()
+    store._elected_at = store._running_since
+    clock = SimpleNamespace(now=NOW, time=lambda: clock.now.timestamp())
+    monkeypatch.setattr("replidict.contrib.apscheduler.time", clock)
+    return store, clock
+
+
+def grace_times(store, clock):
+    """Return the grace time with which each due job would be started."""
+    return {each.id: each.misfire_grace_time for each in store.get_due_jobs(clock.now)}
+
+
+def test_a_job_that_is_added_too_late_gets_no_extra_time(clocked):
+    """Otherwise a one-off job that each worker adds at its start would run again after every restart."""
+    store, clock = clocked
+    store.add_job(job("it", next_run_time=NOW - 5 * SECOND, misfire_grace_time=1))
+    assert grace_times(store, clock) == {"it": 1}
+
+
+def test_runs_that_an_outage_has_delayed_may_wait_for_a_thread(clocked):
+    """They have no limit, even if the leader is still the same. A run that is on time keeps its limit."""
+    store, clock = clocked
+    store.add_job(job("delayed", next_run_time=NOW + SECOND, misfire_grace_time=1))
+    store.add_job(job("on time", next_run_time=NOW + 6 * SECOND, misfire_grace_time=1))
+    clock.now += 6.1 * SECOND
+    assert grace_times(store, clock) == {"delayed": None, "on time": 1}
+
+
+def test_a_delayed_run_survives_being_added_again(clocked):
+    """A worker that restarts during a takeover replaces its jobs. One that is still waiting has not come too late."""
+    store, clock = clocked
+    store.add_job(job("it", next_run_time=NOW + SECOND, misfire_grace_time=1))
+    clock.now += 6 * SECOND
+    store.update_job(job("it", next_run_time=NOW + SECOND, misfire_grace_time=1))
+    assert grace_times(store, clock) == {"it": None}
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_a_next_run_that_an_outage_kept_from_being_stored_is_not_too_late(replidict_dict, clocked, is_retried):
+    """If the leader can store a job's next run time only after that time, the run still happens."""
+    store, clock = clocked
+    store.add_job(job("it", next_run_time=NOW, misfire_grace_time=1))
+    (due,) = store.get_due_jobs(NOW)
+    due.next_run_time = NOW + 5 * SECOND
+    clock.now += 8 * SECOND
+    if is_retried:
+        fail_next(replidict_dict, NotCommitted)
+    store.update_job(due)
+    assert grace_times(store, clock) == {"it": None}
+
+
 FIRST_HALF_PAST_TWO = dt.datetime(2099, 10, 25, 2, 30, tzinfo=BERLIN)
 SECOND_HALF_PAST_TWO = FIRST_HALF_PAST_TWO.replace(fold=1)
 
@@ -584,6 +643,64 @@ def test_a_store_leaves_other_keys_under_its_prefix_alone(replidict_dict, caplog
     assert without_pickle.get_due_jobs(NOW) == []
     without_pickle.remove_all_jobs()
     assert dict(replidict_dict) == before and not caplog.records
+
+
+class Report(StrEnum):
+    """Ids whose keys have their values."""
+
+    DAILY = "daily"
+    WEEKLY = "reports/weekly"
+
+
+class Chore(str, Enum):  # noqa: UP042 -- its members are formatted differently from those of a `StrEnum`
+    """An id whose key has its class and name."""
+
+    SWEEP = "sweep"
+
+
+@pytest.mark.parametrize("name", [*Report, *Chore])
+@pytest.mark.parametrize(("prefix", "longer"), [("apscheduler/", "apscheduler/reports/"), ("cron", "cron2")])
+def test_the_id_of_a_pickled_job_may_be_an_enum(replidict_dict, prefix, longer, name):
+    """Such a job is listed, due and removed, but only by its own store."""
+    neighbour = ReplidictJobStore(replidict_dict, prefix=longer, pickle=True)
+    neighbour.add_job(job(name))
+    store = ReplidictJobStore(replidict_dict, prefix=prefix, pickle=True)
+    store.add_job(job(name))
+    assert [each.id for each in store.get_all_jobs()] == [name]
+    assert run_batch(store, nothing) == [name]
+    store.remove_all_jobs()
+    assert list(replidict_dict) == [f"{longer}{name}"]
+
+
+@pytest.mark.parametrize("pickle", [False, True])
+def test_a_job_whose_id_can_not_be_loaded_is_reported(replidict_dict, monkeypatch, caplog, pickle):
+    """If the enum is missing here, or pickle is off, the job is logged and can be removed. A neighbour's job stays."""
+    for prefix in ("apscheduler/", "apscheduler/reports/"):
+        ReplidictJobStore(replidict_dict, prefix=prefix, pickle=True).add_job(job(Report.DAILY))
+    monkeypatch.delitem(globals(), "Report")
+    store = ReplidictJobStore(replidict_dict, pickle=pickle)
+    assert store.get_all_jobs() == []
+    assert [record.args for record in caplog.records] == [("apscheduler/daily",)]
+    store.remove_all_jobs()
+    assert list(replidict_dict) == ["apscheduler/reports/daily"]
+
+
+def test_a_scheduler_whose_event_loop_is_closed_does_not_lead(replidict_dict, caplog):
+    """If an `AsyncIOScheduler` is never shut down, another scheduler takes over when its loop has ended."""
+    store = ReplidictJobStore(replidict_dict)
+
+    async def main():
+        AsyncIOScheduler(timezone="UTC", jobstores={"default": store}).start()
+        await asyncio.to_thread(wait_until, replidict_dict.locks, "it leads")
+
+    try:
+        asyncio.run(main())
+        with scheduler_with(ReplidictJobStore(replidict_dict)) as (second, ran):
+            second.add_job(nothing, id="one", misfire_grace_time=None)
+            assert ran.get(timeout=WITHIN) == "one"
+    finally:
+        store.shutdown()
+    assert not caplog.records
 
 
 def test_only_a_running_scheduler_leads(replidict_dict):
