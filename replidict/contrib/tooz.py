@@ -145,7 +145,10 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         path = self._arguments.pop("path") or ""
         if self._arguments.get("connect") is None:
             self._arguments.setdefault("share", True)
-        self._names = _Names(self._arguments.pop("prefix", PREFIX))
+        prefix = self._arguments.pop("prefix", PREFIX)
+        if not isinstance(prefix, str):
+            raise coordination.ToozConnectionError(f"prefix={prefix!r}: must be a string, such as 'shop/tooz/'")
+        self._names = _Names(prefix)
         self._arguments.setdefault("copy", [self._names.prefix])  # not narrower: a token may allow only the locks
         self._ttl = float(self._arguments.pop("timeout", TTL))
         # Releases up to 0.5.0 did not decode a percent sign in this path.

@@ -282,3 +282,11 @@ def test_the_settings_of_the_redis_driver_are_refused(start: Start, tmp_path: Pa
     """None is ignored, and the error names `prefix`, which separates applications here."""
     with pytest.raises(coordination.ToozConnectionError, match="is unknown here: give only prefix, and"):
         start(b"here", f"replidict://{tmp_path}/shared?{setting}")
+
+
+@pytest.mark.parametrize("prefix", [None, b"shop/"])
+def test_a_prefix_must_be_a_string(start, tmp_path, prefix):
+    """The error names that setting, and no directory is created."""
+    with pytest.raises(coordination.ToozConnectionError, match=r"prefix=.*: must be a string"):
+        start(b"me", prefix=prefix)
+    assert not (tmp_path / "shared").exists()
