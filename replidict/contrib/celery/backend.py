@@ -23,7 +23,7 @@ from replidict.api.for_adapters.writes import BlindWrite
 from replidict.contrib.celery.chords import Chord
 from replidict.contrib.celery.chunks import sending_callback
 from replidict.contrib.celery.result_quota import quota_of
-from replidict.contrib.celery.room import expected_quotas
+from replidict.contrib.celery.room import check_room_for_result, expected_quotas
 from replidict.contrib.celery.site import ClusterUnavailable, Dict, MessageTooLarge, cluster_of, logger, masked
 from replidict.contrib.celery.unused_settings import check_backend
 from replidict.contrib.celery.waiting import StateWait
@@ -126,7 +126,7 @@ class ReplidictBackend(KeyValueStoreBackend):
             if state not in states.EXCEPTION_STATES:
                 raise  # Celery stores this error
             meta = self._get_result_meta(self.prepare_exception(error), state, None, None)
-            self._store(task_id, meta | {"children": []}, part=None)
+            self._store(task_id, meta | {"children": []}, part=None, may_fill_dict=True)
         return result
 
     def _store_what_fits(self, task_id: str, meta: Meta, part: BlindWrite | None) -> None:
@@ -138,7 +138,7 @@ class ReplidictBackend(KeyValueStoreBackend):
             self._store(task_id, meta | {name: {} if name == "kwargs" else [] for name in details}, part)
             logger.warning("the state of the task %s is stored without its %s: %s", task_id, ", ".join(details), error)
 
-    def _store(self, task_id: str, meta: Meta, part: BlindWrite | None) -> None:
+    def _store(self, task_id: str, meta: Meta, part: BlindWrite | None, *, may_fill_dict: bool = False) -> None:
         """Store a task's state and the `part` of a chord, but never overwrite a success. To save a read, the write
         expects the revision that this backend wrote last. The key is read only if that condition fails."""
         key = self.get_key_for_task(task_id)
@@ -150,6 +150,8 @@ class ReplidictBackend(KeyValueStoreBackend):
         def store(d: Dict) -> None:
             """Do the writes. This may be called again after an outage."""
             quota_of(self._cluster).before_write(d, len(value), self.decode)
+            if not may_fill_dict:
+                check_room_for_result(d, len(value), [key] if part is None else [key, *part.values])
             write = BlindWrite({key: self._last_write.get(key)}, {key: (value, ttl)})
             if part is not None and len(value) <= COMBINED_MAX:  # try to save a command by combining the two writes
                 combined_revision = (write | part).commit(d)
@@ -295,8 +297,15 @@ class ReplidictBackend(KeyValueStoreBackend):
     def on_chord_part_return(self, request: Any, state: str, result: Any, **kwargs: Any) -> None:
         if not (request.id and request.group):
             return
+        part = self._part(request, state, result)
+
+        def store(d: Dict) -> None:
+            for key, (value, _) in part.values.items():
+                check_room_for_result(d, len(value), [key])
+            part.commit(d)
+
         try:
-            self._cluster.call(self._part(request, state, result).commit, wait_out_outage=True)
+            self._cluster.call(store, wait_out_outage=True)
         except (MessageTooLarge, DictFull) as error:
             self._cluster.call(self._part(request, states.FAILURE, error).commit, wait_out_outage=True)
         self._finish_chord(request)

@@ -1,18 +1,22 @@
-"""`RoomCheck`: refuses a message while there is still room to finish the tasks that were accepted.
+"""Refuses a message or a result while there is still room to finish the tasks that were accepted.
 
-That room depends on the backlog. A long one needs a fixed share of the dict, and a reserve for its results. A
-short one needs only a few times its own size, so a dict that holds much other data still takes tasks.
+For a message, that room depends on the backlog. A long one needs a fixed share of the dict, and a reserve for its
+results. A short one needs only a few times its own size, so a dict that holds much other data still takes tasks.
 """
 
 from __future__ import annotations
 
+import time
+from contextlib import suppress
 from statistics import mean
 from sys import getsizeof
+from weakref import WeakKeyDictionary
 
 from celery import current_task
 
 from replidict import DictFull
 from replidict.contrib.celery.site import ClusterAccess, Dict, is_in_task
+from replidict.errors import MissingRight
 
 SENDER_SHARE = 0.9
 """How much of the dict's limit may be in use, or be reserved for results, when a program sends a message."""
@@ -24,6 +28,12 @@ would wait for ever."""
 NEXT_STEP_SHARE = 0.97
 """How much may be in use for a task's first message, such as the next step of its chain. That message only takes the
 place of the task's own, so it need not leave room for results."""
+
+LARGE_RESULT_SHARE = 0.96
+"""How much may be in use once a large result is stored. The rest is for recording that the other tasks have failed."""
+
+SMALL_RESULT = 1024
+"""A result up to this size is not checked, because it only takes the place of its task's message."""
 
 RESULTS_SHARE = 0.25
 """How much of the dict's limit is reserved for the results of a long backlog, unless their quota allows less."""
@@ -37,17 +47,43 @@ WRITES_PER_TASK = 2
 SAMPLE = 10
 """How many results are read to estimate the size of one. Task ids are random, and so are the first keys."""
 
+SAMPLE_EVERY = 10.0
+"""For how many seconds a process keeps that estimate. Results may be megabytes each."""
+
 CHECKS_PER_LIMIT = 10_000
 """How often a channel looks at the size of the dict while it sends as many bytes as the dict's limit."""
 
 expected_quotas: dict[str, int | None] = {}
 """The prefix and `max_bytes` of this process's result backends. Their quotas exist only once a worker has run."""
 
+_result_sizes: WeakKeyDictionary[ClusterAccess, tuple[float, float]] = WeakKeyDictionary()
+"""The estimated size of a result for each broker, and the monotonic time until which that estimate is used."""
+
+
+def check_room_for_result(d: Dict, size: int, keys: list[str]) -> None:
+    """Raise `DictFull` unless there is room to store a result of this size under each of the keys."""
+    if size <= SMALL_RESULT:
+        return
+    status = d.status()
+    limit = status.max_dict_bytes
+    if not limit or status.dict_bytes + size * len(keys) <= SENDER_SHARE * limit:
+        return
+    d.barrier()  # the size may be out of date
+    used = d.status().dict_bytes
+    evicting = tuple(each.prefix for each in d.quotas() if each.evict and each.used_bytes + size > each.max_bytes)
+    growth = sum(size for key in keys if not key.startswith(evicting))
+    if growth and used + growth > LARGE_RESULT_SHARE * limit:
+        raise DictFull(
+            f"the result was not stored: the dict has {used:,} of at most {limit:,} bytes, and the rest is kept for "
+            "the states of the queued tasks"
+        )
+
 
 class RoomCheck:
-    """The check for one channel."""
+    """The check for the messages of one channel."""
 
     def __init__(self, cluster: ClusterAccess) -> None:
+        self._cluster = cluster
         self._results = cluster.folder("results")
         self._queues = cluster.folder("queues")
         self._bytes_until_check = 0
@@ -82,12 +118,30 @@ class RoomCheck:
     def _need_of_backlog(self, d: Dict, size: int) -> float:
         """Estimate how many bytes the queued tasks will write, from this message's size and the stored results."""
         tasks = sum(each.waiting + each.delayed + each.running for each in d.sub(self._queues).queues().values())
-        result_sizes = [getsizeof(result) for _, result in d.scan(self._results, limit=SAMPLE)]
-        return tasks * WRITES_PER_TASK * max(size, mean(result_sizes or [0]))
+        return tasks * WRITES_PER_TASK * max(size, self._result_size(d)) if tasks else 0
+
+    def _result_size(self, d: Dict) -> float:
+        """Estimate the size of a result from the stored ones. Returns 0 if there are none."""
+        estimate, valid_until = _result_sizes.get(self._cluster, (0, 0))
+        if time.monotonic() < valid_until:
+            return estimate
+        sizes: list[int] = []
+        for prefix in self._backends():
+            with suppress(MissingRight):  # the backend may have a token of its own
+                sizes += [getsizeof(result) for _, result in d.scan(prefix, limit=SAMPLE)]
+        if not sizes:
+            return 0  # this is not kept, so that the first results count at once
+        estimate = mean(sizes)
+        _result_sizes[self._cluster] = estimate, time.monotonic() + SAMPLE_EVERY
+        return estimate
+
+    def _backends(self) -> dict[str, int | None]:
+        """Return the prefix and `max_bytes` of each backend. A sender that has none assumes that the workers do."""
+        return expected_quotas.copy() or {self._results: None}
 
     def _reserve_for_results(self, d: Dict, most: float) -> float:
         """Return how many bytes to keep free for results: `most`, or less if they reach their quota earlier."""
-        growth = {prefix: max_bytes or most for prefix, max_bytes in expected_quotas.copy().items()}
+        growth = {prefix: max_bytes or most for prefix, max_bytes in self._backends().items()}
         for quota in d.quotas():
             if quota.prefix in growth or quota.prefix == self._results:
                 growth[quota.prefix] = max(min(quota.max_bytes, most) - quota.used_bytes, 0)

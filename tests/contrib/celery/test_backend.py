@@ -13,7 +13,7 @@ from celery._state import _task_stack
 from celery.app.task import Context
 
 from replidict import DictFull, NotCommitted, ReplicatedDict
-from replidict.contrib.celery import result_quota, waiting
+from replidict.contrib.celery import result_quota, room, waiting
 from replidict.contrib.celery.site import cluster_of
 from tests.contrib.celery.shop import TIMEOUT, app_for
 from tests.support.adapters import close_dicts as close_dicts
@@ -26,15 +26,20 @@ SMALL_LIMIT = 2**20
 """Values of `max_dict_bytes`, which tests pass to the fixture `node`."""
 
 
+@pytest.fixture(autouse=True)
+def forget_other_backends():
+    room.expected_quotas.clear()
+
+
 @pytest.fixture
 def app(url):
     return app_for(url)
 
 
-def finish_part(app, index, result=None):
+def finish_part(app, index, result=None, **options):
     """Finish one part of the chord "chord", as a worker would. Its result is its index by default."""
     callback = app.signature("total", task_id="callback")
-    request = Context(id=f"part-{index}", group="chord", group_index=index, chord=callback)
+    request = Context(id=f"part-{index}", group="chord", group_index=index, chord=callback, **options)
     app.backend.mark_as_done(request.id, index if result is None else result, request)
 
 
@@ -279,6 +284,101 @@ def test_a_short_backlog_needs_little_room(node, app, share):
     for number in range(sent):
         app.backend.mark_as_done(f"task-{number}", "x" * 2000)
     assert sent > 2
+
+
+def fill(node, share):
+    """Add other data until this share of `SMALL_LIMIT` is in use."""
+    node["other"] = bytes(int(share * SMALL_LIMIT) - node.status().dict_bytes)
+
+
+@pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
+@pytest.mark.parametrize("ignore_result", [False, True])
+def test_results_leave_room_to_fail_a_chord(node, token_url, ignore_result):
+    """Results never take the last of the dict. So each part that doesn't fit can be recorded as failed, and so can the
+    chord's callback."""
+    app = app_for(token_url)
+    app.backend.set_chord_size("chord", 12)
+    fill(node, 0.94)
+    for index in range(12):
+        try:
+            finish_part(app, index, "x" * (20_000 if index < 2 else 2000), ignore_result=ignore_result)
+        except DictFull as error:  # as a worker does
+            request = Context(id=f"part-{index}", group="chord", chord=app.signature("total", task_id="callback"))
+            app.backend.mark_as_failure(request.id, error, "a long traceback " * 200, request)
+        assert node.status().dict_bytes < 0.98 * SMALL_LIMIT
+    with pytest.raises(Exception, match="task_ignore_result"):
+        app.AsyncResult("callback").get(TIMEOUT)
+    assert not node.scan("celery/chords/")
+
+
+@pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
+def test_a_nearly_full_dict_takes_results_that_need_no_room(node, url):
+    """A small result only takes the place of its task's message, and a large one may take that of evicted results. One
+    that its quota still has room for would fill the dict."""
+    app = app_for(f"{url}&max_bytes=50000")
+    large = "x" * 10_000
+    for number in range(4):
+        app.backend.mark_as_done(f"old-{number}", large)
+    fill(node, 0.97)
+    app.backend.mark_as_done("small", 1)
+    app.backend.mark_as_done("large", large)
+    assert [app.AsyncResult(each).result for each in ("small", "large")] == [1, large]
+    node.set_quota("celery/results/", SMALL_LIMIT, evict=True)
+    with pytest.raises(DictFull, match="result was not stored"):
+        app.backend.mark_as_done("refused", large)
+
+
+@pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
+def test_a_sender_without_a_backend_leaves_room_for_results(node, url):
+    """The workers may store results, although the sender knows only the broker's URL."""
+    app = app_for(url)
+    app.conf.result_backend = None
+    with pytest.raises(DictFull):
+        for _ in range(100):
+            app.send_task("total", ["x" * 20_000])
+    assert 0.6 < node.status().dict_bytes / SMALL_LIMIT < 0.7
+
+
+@pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
+def test_results_under_another_prefix_are_foreseen(node, url):
+    """A sender accepts only as many tasks as there is room for results, even if the backend has its own prefix."""
+    app = app_for(url, result_backend=f"{url}&prefix=results/")
+    app.backend.mark_as_done("first", "x" * 20_000)
+    fill(node, 0.8)
+    with pytest.raises(DictFull):
+        for _ in range(8):  # their results would take more than 15 % of the dict
+            app.send_task("text")
+
+
+@pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
+def test_the_token_of_a_broker_need_not_read_results(node, url, token_url):
+    """A sender that can't estimate the size of the results still sends."""
+    app = app_for(token_url, result_backend=f"{url}&prefix=results/")
+    app.backend.mark_as_done("first", 1)
+    fill(node, 0.8)
+    for number in range(3):
+        app.send_task("total", [number])
+    assert take_sent_arguments(app) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
+def test_senders_share_a_sample_of_the_results(node, app, monkeypatch):
+    """Results may be large, so a process doesn't read them for each message or connection."""
+    app.backend.mark_as_done("first", 1)
+    fill(node, 0.8)
+    scanned = []
+    scan = ReplicatedDict.scan
+
+    def note_scan(d, prefix="", **options):
+        scanned.append(prefix)
+        return scan(d, prefix, **options)
+
+    monkeypatch.setattr(ReplicatedDict, "scan", note_scan)
+    monkeypatch.setattr(room, "SAMPLE_EVERY", TIMEOUT)
+    for _ in range(5):
+        with app.connection() as connection:
+            app.send_task("text", connection=connection)
+    assert scanned.count("celery/results/") == 1
 
 
 def test_a_result_without_a_quota_costs_no_query(app, monkeypatch):
