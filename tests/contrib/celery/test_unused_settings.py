@@ -1,10 +1,11 @@
 """Each setting works, doesn't apply, gives one warning, or is refused. `test_settings.py` has more refusals."""
 
 import re
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from celery.exceptions import ImproperlyConfigured
-from kombu import Queue
+from kombu import Connection, Queue
 from kombu.transport import redis
 
 from replidict.contrib.celery import unused_settings
@@ -54,6 +55,26 @@ def test_a_setting_that_would_protect_redis_is_refused(url, name):
     with pytest.raises(ImproperlyConfigured, match=f"not protected by {name}: .*secret_file=") as caught:
         app_for(url, **{name: "hunter2"}).send_task("total")
     assert "hunter2" not in str(caught.value)
+
+
+def test_a_credential_provider_of_kombu_is_refused(url):
+    """Celery never passes this argument, but a program that uses kombu itself may."""
+    with pytest.raises(ImproperlyConfigured, match="not protected by credential_provider"):
+        Connection(url, credential_provider=object()).connect()
+
+
+@pytest.mark.parametrize(
+    "settings", [{"broker_use_ssl": True}, {"broker_vhost": "shop"}, {"broker_transport_options": {"region": "north"}}]
+)
+def test_settings_may_be_meant_for_the_other_broker(node, url, settings):
+    """An app that moves to replidict may still read from its old broker, and Celery gives both the same settings. That
+    excuses no app without another broker."""
+    moving = app_for(url, broker_read_url="memory://", **settings)
+    with ThreadPoolExecutor() as pool:  # in another thread, it is not Celery's current app
+        pool.submit(moving.send_task, "total").result()
+    assert len(node.queue("celery/queues/celery/")) == 1
+    with pytest.raises(ImproperlyConfigured):
+        app_for(None, broker_write_url=f"{url}&prefix=other/", **settings).send_task("total")
 
 
 def test_every_option_of_redis_has_been_considered():
