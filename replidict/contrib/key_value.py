@@ -59,8 +59,9 @@ class ReplidictStore(
         d: An open `ReplicatedDict` or `AsyncDict`, which the store never closes. Or a `replidict:` URL.
         path: The directory or URL of the dict to open if `d` is None. The dict is opened immediately if `address` is
             given, otherwise on first use. It is closed at exit.
-        prefix: The prefix of this store's keys. Each store in the same dict needs a different one. If it ends in a
-            letter or digit, `destroy` raises `ValueError`, because it can't tell these keys from a longer prefix's.
+        prefix: The prefix of this store's keys. Each store in the same dict needs a different one, and none may
+            begin with another. If it ends in a letter or digit, `destroy` raises `ValueError`, because it can't tell
+            these keys from a longer prefix's.
         default_collection: The collection for calls that don't name one.
         linearizable: Whether a read sees every write that has returned in any process, as it does by default. With
             False, this process copies the entries: reads are faster and need no majority, but may return stale data.
@@ -217,8 +218,9 @@ class ReplidictStore(
         except ValueError:
             raise ValueError(
                 f"destroy() would also remove the entries of a store with the prefix {self._prefix + '2'!r}: call "
-                "destroy_collection() for each collection of this store, or use a prefix that ends with a separator, "
-                f"such as {self._prefix + '/'!r}, under which the store begins empty"
+                "destroy_collection() with the names of your own collections (collections() also lists that store's), "
+                f"or use a prefix that ends with a separator, such as {self._prefix + '/'!r}, under which the store "
+                "begins empty"
             ) from None
         await self._clear(self._prefix)
         return True

@@ -199,7 +199,7 @@ def test_destroy_refuses_a_prefix_that_covers_its_neighbours(replidict_dict: Dic
         store, neighbour = (ReplidictStore(replidict_dict, prefix=each) for each in ("kv", "kv2"))
         for each in (store, neighbour):
             await each.put("ann", {}, collection="settings")
-        with pytest.raises(ValueError, match=r"'kv2': call destroy_collection.*'kv/'"):
+        with pytest.raises(ValueError, match=r"'kv2': call destroy_collection.*collections\(\) also lists.*'kv/'"):
             await store.destroy()
         assert await store.destroy_collection("settings")
 
