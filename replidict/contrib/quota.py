@@ -18,8 +18,8 @@ logger = logging.getLogger(__name__)
 _ensured: WeakValueDictionary[tuple[int, str, int], ReplicatedDict[str, Any]] = WeakValueDictionary()
 
 
-def ensure_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, *, replace: bool = True) -> None:
-    """Give a prefix an evicting quota. With `replace=False`, any quota that the prefix already has is kept.
+def ensure_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int) -> None:
+    """Give a prefix an evicting quota.
 
     A token can't set a quota. If the quota is missing, this then logs one warning with the command that sets it.
 
@@ -31,7 +31,7 @@ def ensure_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, *, re
     with before_writing():
         current_quota = next((each for each in d.quotas() if each.prefix == prefix), None)
     evicts = current_quota is not None and current_quota.evict
-    if current_quota is None or (replace and not (evicts and current_quota.max_bytes == max_bytes)):
+    if current_quota is None or not evicts or current_quota.max_bytes != max_bytes:
         _set_quota(d, prefix, max_bytes, evicts)
     else:
         warn_of_quota_size(d, prefix)

@@ -12,7 +12,6 @@ from flask_session import Session
 
 from replidict import ReplicatedDict
 from replidict.contrib import cachelib, django
-from replidict.contrib.quota import ensure_quota
 from tests.support.adapters import close_dicts as close_dicts
 from tests.support.adapters import django_cache
 from tests.support.command import stdout_of
@@ -68,10 +67,6 @@ def test_the_setting_replaces_an_earlier_quota(d, cache_in):
         d.set_quota("pages/plain/", 9000, evict=False)
         cache_in(d, prefix="pages/", max_bytes=5000).set("a", 1)
         assert d.quotas()[0].max_bytes == expected
-
-    # With `replace=False`, an existing quota is always kept.
-    ensure_quota(d, "pages/plain/", 7000, replace=False)
-    assert d.quotas()[0].max_bytes == 9000
 
 
 @each_cache
