@@ -122,7 +122,8 @@ def aliases(tmp_path, monkeypatch):
     def make(limited, unlimited, query=""):
         url = f"replidict://{tmp_path}?share=false"
         both = [ReplidictCache(f"{url}&MAX_ENTRIES=3{query}", limited), ReplidictCache(url, unlimited)]
-        monkeypatch.setattr("replidict.contrib.django.settings", SimpleNamespace(configured=True))
+        settings = SimpleNamespace(configured=True, SESSION_ENGINE="replidict.contrib.django")
+        monkeypatch.setattr("replidict.contrib.django.settings", settings)
         monkeypatch.setattr("replidict.contrib.django.caches", SimpleNamespace(all=lambda: both))
         return both
 

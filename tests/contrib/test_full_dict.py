@@ -160,6 +160,7 @@ def test_a_session_takes_what_other_stores_take(small, monkeypatch, make, key, t
     """A session may contain enums and subclasses of str or dict, as with other stores: they are converted to plain
     types. Any other object is refused, and the error gives its path in the session."""
     monkeypatch.setattr("replidict.contrib.django.settings", global_settings)
+    monkeypatch.setattr(global_settings, "configured", True, raising=False)
     step = StrEnum("Step", "ADDRESS").ADDRESS
     day = date(2026, 1, 1)
     cache = make(small)

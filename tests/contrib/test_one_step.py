@@ -3,6 +3,7 @@ between an adapter's read and what follows it."""
 
 import asyncio
 import json
+import sys
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -16,6 +17,7 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.conf import UserSettingsHolder, global_settings, settings
 from django.contrib.sessions.backends import cache as djangos
+from django.contrib.sessions.backends import cached_db
 from django.contrib.sessions.backends.base import UpdateError
 from django.core.cache.backends.redis import RedisSerializer
 
@@ -159,6 +161,57 @@ def test_cached_db_caches_no_session_after_its_logout(d, delete, is_cached):
     cache.set(CACHED_DB + "another", {"user": "bob"})
     assert cache.get(COPY) is None and cache.get(CACHED_DB + "another") == {"user": "bob"}
     assert 0 < d.ttl(tombstone) <= TOMBSTONE_TTL + 1
+
+
+SESSION_ID = "0123456789abcdefghijklmnopqrstuv"
+
+
+@pytest.fixture
+def subclass_of(caches, monkeypatch):
+    """A function that subclasses an engine with the `cache_key_prefix` "shop:", and makes that the `SESSION_ENGINE`."""
+
+    def subclass_of(engine):
+        store = type("SessionStore", (engine.SessionStore,), {"cache_key_prefix": "shop:"})
+        monkeypatch.setitem(sys.modules, "shop_sessions", SimpleNamespace(SessionStore=store))
+        monkeypatch.setattr("replidict.contrib.django.caches", type("Caches", (dict,), {"all": dict.values})(caches))
+        settings.SESSION_ENGINE = "shop_sessions"
+        return store
+
+    return subclass_of
+
+
+def test_a_subclass_of_cache_undoes_no_logout(subclass_of, after_reads):
+    """It may have its own `cache_key_prefix`."""
+    engine = subclass_of(djangos)
+    session = logged_in(engine)
+    after_reads(engine(session.session_key).flush)
+    with pytest.raises(UpdateError):
+        session.save()
+    assert engine(session.session_key).load() == {}
+
+
+def test_a_subclass_of_cached_db_undoes_no_logout(d, subclass_of):
+    """Django's manual tells it to have its own `cache_key_prefix`. Keys that only begin like a session's, or that are
+    in another alias, can be stored again at once."""
+    subclass_of(cached_db)
+
+    def is_stored_again(cache, key):
+        cache.delete(key)
+        cache.set(key, {"user": "ann"})
+        return cache.has_key(key)
+
+    assert not is_stored_again(django_cache(d), f"shop:{SESSION_ID}")
+    assert is_stored_again(django_cache(d), "shop:offers")
+    assert is_stored_again(django_cache(d, prefix="pages/"), f"shop:{SESSION_ID}")
+
+
+def test_pages_evict_no_session_of_a_subclass(d, subclass_of):
+    """`MAX_ENTRIES` spares the engine's own `cache_key_prefix`, although its sessions expire first."""
+    session = logged_in(subclass_of(djangos))
+    cache = django_cache(d, MAX_ENTRIES=3)
+    for number in range(9):
+        cache.set(f"page{number}", "<p>", 7200)
+    assert cache.has_key(session.cache_key) and not cache.has_key("page0")
 
 
 def test_a_tombstone_keeps_no_outdated_copy(d):
