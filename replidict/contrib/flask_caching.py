@@ -20,6 +20,8 @@ class ReplidictCache(cachelib.ReplidictCache, BaseCache):
     `max_bytes`. Settings for Redis, such as `CACHE_REDIS_DB`, are refused, because they would separate nothing.
     """
 
+    _default_prefix = "flask_caching/"
+
     @hiding_credentials
     def __init__(self, *args: Any, key_prefix: str = "", **options: Any) -> None:
         if not isinstance(key_prefix, str):
@@ -29,8 +31,7 @@ class ReplidictCache(cachelib.ReplidictCache, BaseCache):
 
     @override
     def _prefix_from(self, setting: str) -> str:
-        parent = "flask_caching/" if setting == cachelib.DEFAULT_PREFIX else setting
-        return parent + self._key_prefix + "/"
+        return setting + self._key_prefix + "/"
 
     @classmethod
     @override
@@ -41,4 +42,6 @@ class ReplidictCache(cachelib.ReplidictCache, BaseCache):
                 f"remove {', '.join(for_redis)}, which only Redis reads: CACHE_OPTIONS says where the dict is, and "
                 "CACHE_KEY_PREFIX keeps applications apart"
             )
+        if "key_prefix" in kwargs:
+            raise ValueError("CACHE_OPTIONS takes no key_prefix: set CACHE_KEY_PREFIX instead")
         return cls(*args, key_prefix=config["CACHE_KEY_PREFIX"] or "", **kwargs)

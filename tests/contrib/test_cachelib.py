@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from cachelib.serializers import RedisSerializer, SimpleSerializer
 from flask import Flask, Response, session
 from flask_caching import Cache
 from flask_session import Session  # type: ignore[import-untyped]
@@ -53,7 +56,7 @@ def test_any_machine_goes_on_with_a_session() -> None:
     assert answers == [str(number) for number in range(2, 61)]
 
 
-def app_with_sessions(cache: ReplidictCache, **config: Any) -> Flask:
+def app_with_sessions(cache: ReplidictCache | Cache, **config: Any) -> Flask:
     app = Flask(__name__)
     app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=cache, **config)
     Session(app)
@@ -67,9 +70,14 @@ def elsewhere(call: Any, *arguments: Any) -> Any:
 
 
 @pytest.mark.parametrize("key_prefix", ["session:", "shop-", ""])
-def test_a_slow_request_undoes_no_logout(replidict_dict: Dict, key_prefix: str) -> None:
-    """A request that has read the session before a logout doesn't store it again, with any `SESSION_KEY_PREFIX`."""
-    app = app_with_sessions(ReplidictCache(replidict_dict), SESSION_KEY_PREFIX=key_prefix)
+@pytest.mark.parametrize("is_proxy", [False, True], ids=["cachelib", "Flask-Caching"])
+def test_a_slow_request_undoes_no_logout(replidict_dict: Dict, key_prefix: str, is_proxy: bool) -> None:
+    """A request that has read the session before a logout doesn't store it again, with any `SESSION_KEY_PREFIX`.
+    `SESSION_CACHELIB` may also be Flask-Caching's `Cache`."""
+    cache = flask_cache(replidict_dict) if is_proxy else ReplidictCache(replidict_dict)
+    app = app_with_sessions(cache, SESSION_KEY_PREFIX=key_prefix)
+    if isinstance(cache, Cache):
+        cache.init_app(app)
 
     @app.get("/<action>")
     def view(action: str) -> str:
@@ -125,6 +133,18 @@ def test_each_key_prefix_has_its_own_entries(replidict_dict: Dict, options: dict
         assert cache.clear() and len(replidict_dict) == len(caches) - number - 1
 
 
+def test_flask_caching_keeps_the_prefix_that_it_is_given(replidict_dict: Dict) -> None:
+    """That includes cachelib's default prefix, which an existing token may be limited to."""
+    flask_cache(replidict_dict, CACHE_KEY_PREFIX="shop", CACHE_OPTIONS={"prefix": "cachelib/"}).set("key", 1)
+    assert list(replidict_dict) == ["cachelib/shop/plain/key"]
+
+
+def test_flask_caching_says_where_a_key_prefix_goes(replidict_dict: Dict) -> None:
+    """`key_prefix` is an argument of `RedisCache`, so people try it in `CACHE_OPTIONS`."""
+    with pytest.raises(ValueError, match="CACHE_KEY_PREFIX"):
+        flask_cache(replidict_dict, CACHE_OPTIONS={"key_prefix": "shop"})
+
+
 def test_flask_caching_takes_a_url_and_its_own_settings(tmp_path: Path) -> None:
     """The URL may give the prefix and the quota. `CACHE_KEY_PREFIX` and `CACHE_DEFAULT_TIMEOUT` still apply."""
     url = f"replidict://{tmp_path}?share=false&prefix=views/&max_bytes=1MB"
@@ -142,14 +162,36 @@ def test_flask_caching_ignores_no_setting_that_separates_data(replidict_dict: Di
         flask_cache(replidict_dict, **setting)
 
 
-def test_flask_caching_refuses_the_class_for_cachelib(replidict_dict: Dict) -> None:
-    """That class would ignore `CACHE_KEY_PREFIX`. The error names the right one, in both ways in which Flask-Caching
-    calls a class."""
+@pytest.fixture
+def own_backends(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An application's own backends, in two modules. How Flask-Caching calls them depends on the module's name."""
+
+    class Subclass(ReplidictCache):
+        def __init__(self, *args: Any, **named: Any) -> None:
+            super().__init__(*args, **named)
+
+    def factory(app: Flask, config: dict[str, Any], args: list[Any], kwargs: dict[str, Any]) -> ReplidictCache:
+        return ReplidictCache(*args, prefix=config["CACHE_KEY_PREFIX"], **kwargs)
+
+    for name in ("my_cache", "my_cachelib"):
+        monkeypatch.setitem(sys.modules, name, SimpleNamespace(Subclass=Subclass, factory=factory))
+
+
+@pytest.mark.usefixtures("own_backends")
+@pytest.mark.parametrize(
+    "backend", ["replidict.contrib.cachelib.ReplidictCache", "my_cache.Subclass", "my_cachelib.Subclass"]
+)
+def test_flask_caching_refuses_the_class_for_cachelib(replidict_dict: Dict, backend: str) -> None:
+    """That class would ignore `CACHE_KEY_PREFIX`, and so would a subclass. The error names the right one."""
     with pytest.raises(ValueError, match=BACKEND):
-        flask_cache(replidict_dict, CACHE_TYPE="replidict.contrib.cachelib.ReplidictCache")
-    arguments: list[Any] = [Flask(__name__), {}, [replidict_dict], {}]
-    with pytest.raises(ValueError, match=BACKEND):
-        ReplidictCache(*arguments)
+        flask_cache(replidict_dict, CACHE_TYPE=backend)
+
+
+@pytest.mark.usefixtures("own_backends")
+def test_a_factory_may_create_the_class_for_cachelib(replidict_dict: Dict) -> None:
+    """Such a function gets Flask-Caching's settings, and can apply them itself."""
+    flask_cache(replidict_dict, CACHE_TYPE="my_cache.factory", CACHE_KEY_PREFIX="shop/").set("key", 1)
+    assert list(replidict_dict) == ["shop/plain/key"]
 
 
 def test_flask_caching_keeps_responses(tmp_path: Path) -> None:
@@ -180,21 +222,18 @@ def test_counters_expire(replidict_dict: Dict) -> None:
     assert 0 < attempts <= 51 and 400 < visits <= 501
 
 
-def test_clear_refuses_a_prefix_without_a_separator(replidict_dict: Dict) -> None:
-    """Such a cache reads and writes as any other. But `clear` would also remove its neighbours, so that needs
-    `partial=True`."""
-    replidict_dict["shopping/7"] = "tea"
-    cache = ReplidictCache(replidict_dict, prefix="shop", max_bytes="1MB")
-    cache.set("page", "<p>")
-    with pytest.raises(ValueError, match=r"'shop/'.*partial=True"):
-        cache.clear()
-    assert cache.get("page") == "<p>" and "shopping/7" in replidict_dict
-    assert ReplidictCache(replidict_dict, prefix="shop", partial=True).clear() and not replidict_dict
-
-
-def test_a_url_may_say_partial(tmp_path: Path) -> None:
-    """`partial` is a setting like the cache's others."""
-    assert ReplidictCache(f"replidict://{tmp_path}?prefix=shop&partial=true&share=false").clear()
+@pytest.mark.parametrize("prefix", ["shop/", "shop", ""])
+@pytest.mark.parametrize("serializer", [None, RedisSerializer(), SimpleSerializer()], ids=["plain", "pickle", "custom"])
+def test_clear_removes_only_the_caches_entries(replidict_dict: Dict, prefix: str, serializer: Any) -> None:
+    """That includes those from before `pickle` was switched on or off. Other keys under the prefix are kept."""
+    others = {"shop/orders/7": "paid", "shopping/7": "tea"}
+    replidict_dict.update(others)
+    for pickle in (False, True):
+        ReplidictCache(replidict_dict, prefix=prefix, pickle=pickle).set("page", "<p>")
+    cache = ReplidictCache(replidict_dict, prefix=prefix)
+    cache.serializer = serializer
+    assert cache.set("page", "<p>") and cache.clear()
+    assert dict(replidict_dict) == others
 
 
 def test_a_dict_or_a_path(replidict_dict: Dict, tmp_path: Path) -> None:

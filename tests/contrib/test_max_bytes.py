@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 from flask import Flask
+from flask_caching import Cache
 from flask_session import Session
 
 from replidict import ReplicatedDict
@@ -127,6 +128,24 @@ def test_flasks_pages_get_no_quota_that_covers_its_sessions(d):
             cachelib.ReplidictCache(d, prefix="site/", max_bytes=5000).set("page", 1)
         assert cachelib.ReplidictCache(d, prefix="pages/", max_bytes=5000).set("page", 1)
     assert [quota.prefix for quota in d.quotas()] == ["pages/plain/"]
+
+
+def test_flask_cachings_pages_get_no_quota_that_covers_its_sessions(d):
+    """`SESSION_CACHELIB` may be the `Cache` object, which only passes the calls on."""
+    app = Flask(__name__)
+    backend = "replidict.contrib.flask_caching.ReplidictCache"
+    cache = Cache(app, config={"CACHE_TYPE": backend, "CACHE_ARGS": [d], "CACHE_OPTIONS": {"max_bytes": 5000}})
+    app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=cache, SESSION_KEY_PREFIX="login-")
+    Session(app)
+    with app.app_context(), pytest.raises(ValueError, match="max_bytes would also evict sessions"):
+        cache.set("page", 1)
+    assert not d.quotas()
+
+
+def test_the_refusal_says_which_keys_count_as_sessions(d):
+    """The key may be the application's own."""
+    with pytest.raises(ValueError, match="rename any other key that begins with 'session:'"):
+        cachelib.ReplidictCache(d, prefix="talks/", max_bytes=5000).set("session:7", "keynote")
 
 
 @pytest.fixture

@@ -237,11 +237,8 @@ ADAPTERS = {
 
 PREFIXES = {"apart": ("shop/", "blog/"), "bare": ("shop", "shop2"), "nested": ("shop/", "shop/admin/")}
 
-RULED_OUT = {("cachelib", "nested"), ("Flask-Session", "nested"), ("py-key-value", "nested"), ("py-key-value", "bare")}
-"""These adapters own every key under their prefix, as the guide says."""
-
-REFUSED = {("cachelib", "bare"), ("Flask-Session", "bare")}
-"""These refuse to clear a prefix without a separator."""
+RULED_OUT = {("py-key-value", "nested"), ("py-key-value", "bare")}
+"""This adapter owns every key under its prefix, as the guide says."""
 
 
 @pytest.fixture
@@ -254,17 +251,12 @@ def url(tmp_path):
 
 @pytest.mark.parametrize(("adapter", "prefixes"), sorted(set(product(ADAPTERS, PREFIXES)) - RULED_OUT))
 def test_two_applications_never_see_or_clear_each_others_entries(url, adapter, prefixes):
-    """That also holds if one prefix begins with the other. Some adapters then refuse to clear."""
+    """That also holds if one prefix begins with the other."""
     first_prefix, second_prefix = PREFIXES[prefixes]
     with ADAPTERS[adapter](url, first_prefix) as first, ADAPTERS[adapter](url, second_prefix) as second:
         first.store("a")
         second.store("b")
         assert (first.names(), second.names()) == (["a"], ["b"])
 
-        if (adapter, prefixes) in REFUSED:
-            with pytest.raises(ValueError, match="separator"):
-                first.clear()
-            assert (first.names(), second.names()) == (["a"], ["b"])
-        else:
-            first.clear()
-            assert (first.names(), second.names()) == ([], ["b"])
+        first.clear()
+        assert (first.names(), second.names()) == ([], ["b"])
