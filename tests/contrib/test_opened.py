@@ -160,10 +160,10 @@ def test_clear_leaves_what_is_not_the_caches(cache: Callable[..., Any], tmp_path
 
 CLEARING: dict[str, tuple[str, Callable[[ReplicatedDict[str, Any]], object]]] = {
     "django": ("django.cache/", lambda d: django_cache(d).clear()),
-    "cachelib": ("cachelib/", lambda d: ReplidictCache(d).clear()),
+    "cachelib": ("cachelib/plain/", lambda d: ReplidictCache(d).clear()),
     "apscheduler": ("apscheduler/", lambda d: ReplidictJobStore(d).remove_all_jobs()),
-    "limits": ("limits/", lambda d: ReplidictStorage(d=d).reset()),
-    "limits.aio": ("limits/", lambda d: asyncio.run(AsyncReplidictStorage(d=d).reset())),
+    "limits": ("limits/fixed/", lambda d: ReplidictStorage(d=d).reset()),
+    "limits.aio": ("limits/fixed/", lambda d: asyncio.run(AsyncReplidictStorage(d=d).reset())),
 }
 
 

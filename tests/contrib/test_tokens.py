@@ -399,7 +399,7 @@ def test_a_call_runs_again_if_another_has_reconnected_first(node, tmp_path):
     url_with(node, tmp_path, node.create_token("new", write=""))
 
     # During the next `set`, revoke the token and let the other cache reconnect.
-    cache._stored = lambda value: (node.revoke_token("old"), other.get("key"), value)[-1]
+    cache._stored = lambda key, value: (node.revoke_token("old"), other.get("key"), value)[-1]
     assert cache.set("key", 2) and other.get("key") == 2
 
 
