@@ -36,6 +36,7 @@ EXPLAINED = {
     r"^(default )?replidict\.http\.asgi:? token": "a listed break: asgi requires token=",
     r"^default replidict\.contrib\..* (pickle=False|linearizable=True)$": "None means the same, unless a URL sets it",
     r"^replidict\.Past: (archive|by_time)": "an internal constructor: only `Archive.at` makes a `Past`",
+    r"^replidict\.contrib\.tooz\.ReplidictLock:": "a listed break: only `get_lock` makes a lock",
     r"^replidict\.errors\.NoCredentials\b": "an internal subclass, which no page has named",
     r"^default .*\.transaction linearizable=False$": "a listed break: a block begins from an up-to-date copy",
     r"\.(LeaseLost|LockLost) < NotCommitted$": "a listed break: they are a NotCommitted only if they refuse a write",

@@ -572,8 +572,8 @@ class ReplidictChannel(virtual.Channel):
             for prefix in self._consumed:
                 self._prefetcher.unsubscribe(prefix)
             lost_jobs = {tag: job for tag, job in list(self._jobs.items()) if self._prefetcher.has_lost(job)}
-            self.basic_recover()
-            if self.connection.accepts_acks_after_loss:
+            self.basic_recover()  # gives all jobs back, and empties `_jobs`
+            if self.connection.accepts_acks_after_loss:  # a lost job's task may still run, and be acknowledged later
                 self._jobs = lost_jobs
             self._prefetcher.close()
         super().close()
