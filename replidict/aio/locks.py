@@ -37,7 +37,7 @@ class Lock(BaseLock):
 
     @override
     def _taker(self) -> Lifetime:
-        """Return the lifetime of the task for which the lock is acquired. The lock object is kept alive that long."""
+        """Return the lifetime of the task that takes the lock. The lock object is kept alive at most that long."""
         task = running_task()
         creator = None if self._creator is None else self._creator()
         if task is None or creator is None or creator.get_loop() is not task.get_loop():

@@ -175,7 +175,7 @@ def _has_progressed(before: Sample, after: Sample, elapsed: float, was_reported:
     if before.place != after.place:
         return True
     if was_reported and sys.platform != "linux":
-        return False  # only the whole process's CPU time is known, which a health check would raise
+        return False  # only the whole process's CPU time is known, which a health check would increase
     thread_cpu = after.thread_time - before.thread_time
     process_cpu = after.process_time - before.process_time
     # A thread that shares the GIL with busy ones gets very little time, but one that waits for a disk gets none.

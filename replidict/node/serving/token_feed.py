@@ -470,7 +470,7 @@ class TokenFeed(EffectFeed):
 
     @override
     def _lease_state(self, lease: int) -> fx.LeaseState:
-        """Describe a lease. One of another owner is reported as ended, unless the process knows it by an alias."""
+        """Describe a lease. Another owner's is reported as ended, unless the process follows it or has an alias."""
         if lease not in self._aliases and lease not in self._leases and not self._owns(lease):
             return fx.LeaseState(lease, None)
         state = super()._lease_state(lease)

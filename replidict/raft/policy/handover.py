@@ -414,7 +414,7 @@ class Handover:
         return state.committed_in_term and self._transfer.target is None
 
     def _on_handed_over(self, now: float) -> None:
-        """Note that a transfer has succeeded. Unless priorities caused it, refuse to lead again for a while."""
+        """Note that a transfer has succeeded. Unless priorities caused it, accept no handover for a while."""
         self._check_at = -inf  # publish the new fitness at once
         self._judge.on_handed_over()
         if self._begun_for not in _PRIORITIES:

@@ -26,7 +26,7 @@ class CheckedArchive(NamedTuple):
 
 
 def check_archive(source: Contents, progress: Progress) -> CheckedArchive:
-    """Check an archive. Raises `StorageError` only if a file is pruned meanwhile; `reading` then retries."""
+    """Check an archive. Raises `StorageError` only if a file is pruned meanwhile; `read_archive` then retries."""
     damage = [f"{source.place}/{file.name} is damaged" for file in source.unreadable]
     loads = [partial(source.load, file) for file in source.snapshots if file is not BEGINNING]
     reads = [partial(source.read, file) for file in source.segments]
