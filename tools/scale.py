@@ -28,7 +28,8 @@ from replidict.local_copy.proposals import Write
 from replidict.storage import schema
 from replidict.storage.directory import InitialState
 from replidict.testing.simulator import network
-from replidict.testing.simulator.machine import CLUSTER_ID, Machine, World
+from replidict.testing.simulator.machine import CLUSTER_ID
+from tests.simulator.machines import Machine, World
 
 VALUE = b"x" * 100
 """The value that all tables use."""

@@ -107,7 +107,7 @@ def examples(root: Path, *patterns: str) -> list[doctest.DocTest]:
 
 
 PACKAGE = Path(replidict.__file__).parent
-EXAMPLES = examples(PACKAGE, "*.py", "api/*.py", "fsm/values/codec.py")
+EXAMPLES = examples(PACKAGE, "*.py", "api/*.py", "security/*.py", "fsm/values/codec.py")
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.name)

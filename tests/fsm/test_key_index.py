@@ -109,7 +109,7 @@ def test_a_large_map_is_read_while_it_changes(
     assert isinstance(moment, frozen_views.FrozenView)
     perform(machine, *meanwhile)
     found = []
-    with mock.patch.object(key_map, "PART", 1):
+    with mock.patch.object(frozen_views, "PART", 1):
         for pair in reversed(moment.items()) if backwards else moment.items():
             found.append(pair)
             if late:
