@@ -557,6 +557,36 @@ def test_a_job_that_is_added_too_late_gets_no_extra_time(clocked):
     assert grace_times(store, clock) == {"it": 1}
 
 
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda store: store.add_job(job("first", next_run_time=None)),
+        lambda store: store.get_due_jobs(NOW),
+        lambda store: store.get_next_run_time(),
+        lambda store: store.get_all_jobs(),
+    ],
+    ids=["add_job", "get_due_jobs", "get_next_run_time", "get_all_jobs"],
+)
+def test_a_job_whose_adding_waited_for_an_outage_is_not_too_late(clocked, monkeypatch, call):
+    """APScheduler fixes a job's time, and then waits for its lock, which other calls hold while they wait for the
+    cluster. A job whose time was over before the outage is still too late."""
+    store, clock = clocked
+
+    def time_out(*arguments):
+        clock.now += 3 * SECOND
+        raise TimeoutError
+
+    with monkeypatch.context() as outage:
+        outage.setattr(store, "_stored", time_out)
+        outage.setattr(store, "_stored_jobs", time_out)
+        for _ in range(2):
+            with pytest.raises(TimeoutError):
+                call(store)
+    store.add_job(job("waited", next_run_time=NOW + SECOND, misfire_grace_time=1))
+    store.add_job(job("too late", next_run_time=NOW - 5 * SECOND, misfire_grace_time=1))
+    assert grace_times(store, clock) == {"waited": None, "too late": 1}
+
+
 def test_runs_that_an_outage_has_delayed_may_wait_for_a_thread(clocked):
     """They have no limit, even if the leader is still the same. A run that is on time keeps its limit."""
     store, clock = clocked
