@@ -130,6 +130,68 @@ def aliases(tmp_path, monkeypatch):
     return make
 
 
+SHOP_ENGINE = """
+from django.contrib.sessions.backends import cached_db
+class SessionStore(cached_db.SessionStore):
+    cache_key_prefix = "shop:"
+"""
+
+
+@pytest.fixture
+def run_script(tmp_path):
+    """A function that runs code in a new process, whose `SESSION_ENGINE` is the module `site_code`."""
+
+    def run_script(site_code, code, backend="replidict.contrib.django.ReplidictCache", **options):
+        (tmp_path / "site_code.py").write_text(site_code)
+        alias = {"BACKEND": backend, "LOCATION": str(tmp_path / "cache"), "OPTIONS": {"share": False, **options}}
+        lines = [
+            f"import sys; sys.path.append({str(tmp_path)!r})",
+            "from django.conf import settings",
+            f"settings.configure(SESSION_ENGINE='site_code', CACHES={{'default': {alias!r}}})",
+            "from django.core.cache import cache",
+            code,
+        ]
+        return subprocess.check_output([sys.executable, "-c", "\n".join(lines)], text=True, timeout=60).strip()
+
+    return run_script
+
+
+def test_max_entries_limits_keys_that_only_begin_like_sessions(run_script):
+    """The sessions and tombstones under the same `cache_key_prefix` are neither counted nor evicted."""
+    code = """
+import django; django.setup()
+session, logged_out = "shop:" + "a" * 32, "shop:" + "b" * 32
+products = [f"shop:product:{number}" for number in range(9)]
+cache.set(session, {}, 600)
+cache.delete(logged_out)
+for key in products:
+    cache.set(key, 1, None)
+print(len(cache.get_many(products)), cache.has_key(session))
+cache.set(logged_out, {})
+print(cache.has_key(logged_out))
+"""
+    assert run_script(SHOP_ENGINE, code, MAX_ENTRIES=3).split() == ["3", "True", "False"]
+
+
+@pytest.mark.parametrize("limit", [{"MAX_ENTRIES": 1}, {"prefix": "pages/", "max_bytes": "1MiB"}])
+def test_a_limited_cache_works_without_djangos_setup(run_script, limit):
+    """The session engine may need models, which can't be imported then."""
+    engine = "import django.contrib.sessions.base_session"
+    assert run_script(engine, "cache.set('a', 1); cache.set('b', 2); print(cache.get('b'))", **limit) == "2"
+
+
+def test_a_subclass_may_read_while_it_is_created(run_script):
+    """This also holds if the session engine has its own `cache_key_prefix`."""
+    backend = """
+from replidict.contrib.django import ReplidictCache
+class Cache(ReplidictCache):
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.generation = self.get("shop:generation", 1)
+"""
+    assert run_script(SHOP_ENGINE + backend, "print(cache.generation)", "site_code.Cache") == "1"
+
+
 HASHED = {"KEY_FUNCTION": lambda *parts: sha256(repr(parts).encode()).hexdigest()}
 SESSION = "django.contrib.sessions.cache"
 
