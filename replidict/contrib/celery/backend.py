@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, suppress
 from contextvars import ContextVar
+from copy import copy
 from functools import partial
 from math import inf
 from typing import Any, TypeAlias
@@ -23,7 +24,7 @@ from replidict.api.for_adapters.writes import BlindWrite
 from replidict.contrib.celery.chords import Chord
 from replidict.contrib.celery.chunks import sending_callback
 from replidict.contrib.celery.result_quota import quota_of
-from replidict.contrib.celery.room import check_room_for_result, expected_quotas
+from replidict.contrib.celery.room import check_room_for_result, expected_quotas, is_nearly_full
 from replidict.contrib.celery.site import ClusterUnavailable, Dict, MessageTooLarge, cluster_of, logger, masked
 from replidict.contrib.celery.unused_settings import check_backend
 from replidict.contrib.celery.waiting import StateWait
@@ -40,6 +41,9 @@ COMBINED_MAX = 64 * 1024
 
 DETAILS = ("children", "args", "kwargs")
 """What Celery records besides a task's result, and is left out if the state doesn't fit."""
+
+NO_ROOM = "the dict is full: set task_ignore_result, lower result_expires, or add max_bytes= to the backend's URL"
+"""The error of a task whose failure doesn't fit. It is short, so that it takes less room than the task's message."""
 
 _unsized: dict[str, bool] = {}  # the chords whose headers this process is sending
 _read_ahead: ContextVar[dict[str, Any]] = ContextVar("replidict.celery.read_ahead")
@@ -125,9 +129,23 @@ class ReplidictBackend(KeyValueStoreBackend):
         except (MessageTooLarge, DictFull) as error:
             if state not in states.EXCEPTION_STATES:
                 raise  # Celery stores this error
-            meta = self._get_result_meta(self.prepare_exception(error), state, None, None)
+            short_error = DictFull(NO_ROOM) if type(error) is DictFull else error
+            meta = self._get_result_meta(self.prepare_exception(short_error), state, None, None)
             self._store(task_id, meta | {"children": []}, part=None, may_fill_dict=True)
         return result
+
+    @override
+    def mark_as_failure(
+        self, task_id: str, exc: Exception, traceback: Any = None, request: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
+        """Celery also stores the failure for each later step of a chain, which could use up a nearly full dict. Then
+        only the last step and those of groups and chords get it. `get` on another step raises its parent's error."""
+        steps = getattr(request, "chain", None)
+        if isinstance(steps, list) and len(steps) > 1 and self._cluster.call(is_nearly_full, wait_out_outage=True):
+            last, *others = steps  # Celery lists them in reverse
+            request = copy(request)
+            request.chain = [last, *filter(_is_part_of_canvas, others)]
+        super().mark_as_failure(task_id, exc, traceback, request, *args, **kwargs)
 
     def _store_what_fits(self, task_id: str, meta: Meta, part: BlindWrite | None) -> None:
         try:
@@ -376,6 +394,12 @@ signals.worker_before_create_process.connect(_before_forking)
 def _ttl_of(expires: float | str | None) -> float | None:
     """Convert one of Celery's settings for expiry, in which 0 means never."""
     return float(expires or 0) or None
+
+
+def _is_part_of_canvas(step: dict[str, Any]) -> bool:
+    """Whether a step of a chain is a group or a chord, or belongs to one."""
+    options = step.get("options", {})
+    return bool(step.get("subtask_type") or options.get("chord") or options.get("group_id"))
 
 
 def _shape_of(results: Iterable[Any]) -> list[Any]:

@@ -35,7 +35,7 @@ from replidict.contrib.celery.reply_queues import (
     making_room,
     renew_reply_queue,
 )
-from replidict.contrib.celery.room import RoomCheck
+from replidict.contrib.celery.room import RoomCheck, results_of_chain
 from replidict.contrib.celery.site import (
     PAGE,
     ClusterAccess,
@@ -338,10 +338,11 @@ class ReplidictChannel(virtual.Channel):
         self._warn_of_arguments(queue)
         text = json.dumps(message)
         priority = self._get_message_priority(message)
+        chain_results = results_of_chain(message["headers"].get("id"))
 
         def put(d: Dict) -> None:
             if not message["headers"].get("retries"):  # a retry may use the reserved room
-                self._room_check.before_put(d, queue, len(text))
+                self._room_check.before_put(d, queue, len(text), chain_results)
             put_job = partial(d.queue(self._prefix(queue)).put, priority=priority)
             try:
                 put_job(text)

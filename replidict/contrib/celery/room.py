@@ -2,17 +2,20 @@
 
 For a message, that room depends on the backlog. A long one needs a fixed share of the dict, and a reserve for its
 results. A short one needs only a few times its own size, so a dict that holds much other data still takes tasks.
+A chain stores a result for each step, so a backlog of chains needs room for all of those, too.
 """
 
 from __future__ import annotations
 
 import time
 from contextlib import suppress
+from contextvars import ContextVar
 from statistics import mean
 from sys import getsizeof
+from typing import Any
 from weakref import WeakKeyDictionary
 
-from celery import current_task
+from celery import current_app, current_task, signals
 
 from replidict import DictFull
 from replidict.contrib.celery.site import ClusterAccess, Dict, is_in_task
@@ -59,6 +62,43 @@ expected_quotas: dict[str, int | None] = {}
 _result_sizes: WeakKeyDictionary[ClusterAccess, tuple[float, float]] = WeakKeyDictionary()
 """The estimated size of a result for each broker, and the monotonic time until which that estimate is used."""
 
+_chain_being_sent: ContextVar[tuple[str, int]] = ContextVar("replidict.celery.chain", default=("", 0))
+"""The id of the task with which this thread has last started a chain, and how many results that chain stores."""
+
+
+def _note_chain(body: Any, headers: dict[str, Any], **_: Any) -> None:
+    """Count the results of a chain that is being sent. The channel gets the steps only in serialized form."""
+    if not expected_quotas or not isinstance(body, tuple):  # protocol 1 has a dict, without a list of steps
+        return
+    if is_in_task() and current_task.request.chain:  # this continues a chain that was accepted
+        return
+    if later_steps := body[2].get("chain"):
+        results = sum(map(_stores_result, later_steps)) + (not headers.get("ignore_result"))
+        _chain_being_sent.set((headers["id"], results))
+
+
+signals.before_task_publish.connect(_note_chain)
+
+
+def _stores_result(step: dict[str, Any]) -> bool:
+    app = getattr(step, "app", current_app)  # a signature has an app, but a plain dict doesn't
+    task = app.tasks.get(step["task"])
+    is_ignored_by_default = app.conf.task_ignore_result if task is None else task.ignore_result
+    return not step.get("options", {}).get("ignore_result", is_ignored_by_default)
+
+
+def results_of_chain(task_id: str | None) -> int:
+    """Return how many results the chain will store that starts with this task, or 0 if none starts with it."""
+    first_id, results = _chain_being_sent.get()
+    return results if task_id == first_id else 0
+
+
+def is_nearly_full(d: Dict) -> bool:
+    """Whether the rest of the dict is kept for the tasks that were accepted."""
+    status = d.status()
+    limit = status.max_dict_bytes or 0
+    return 0 < SENDER_SHARE * limit < status.dict_bytes
+
 
 def check_room_for_result(d: Dict, size: int, keys: list[str]) -> None:
     """Raise `DictFull` unless there is room to store a result of this size under each of the keys."""
@@ -88,17 +128,20 @@ class RoomCheck:
         self._queues = cluster.folder("queues")
         self._bytes_until_check = 0
 
-    def before_put(self, d: Dict, queue: str, size: int) -> None:
-        """Raise `DictFull` unless there is room for a message of this size."""
+    def before_put(self, d: Dict, queue: str, size: int, chain_results: int) -> None:
+        """Raise `DictFull` unless there is room for a message of this size, and for the results of its chain."""
         self._bytes_until_check -= size
         if self._bytes_until_check >= 0:
             return
         status = d.status()
         limit = status.max_dict_bytes or 0
-        if limit and status.dict_bytes > (SENDER_SHARE - RESULTS_SHARE) * limit:
+        # How many bytes of results each byte of such a message turns into. This is 0 unless it starts a chain.
+        growth = chain_results * max(SMALL_RESULT, self._result_size(d)) / size if limit and chain_results else 0
+        most_needed = max(RESULTS_SHARE * limit, growth * status.dict_bytes)
+        if limit and status.dict_bytes + most_needed > SENDER_SHARE * limit:
             d.barrier()  # the size may be out of date
             used = d.status().dict_bytes
-            if not self._has_room(d, used, limit, size):
+            if not self._has_room(d, queue, used, limit, size, growth):
                 raise DictFull(
                     f"the message for the queue {queue!r} was not sent: the dict has {used:,} of at most {limit:,} "
                     "bytes, and the rest is kept for the queued tasks and their results. Let the workers catch up, "
@@ -106,19 +149,31 @@ class RoomCheck:
                 )
         self._bytes_until_check = limit // CHECKS_PER_LIMIT
 
-    def _has_room(self, d: Dict, used: int, limit: int, size: int) -> bool:
+    def _has_room(self, d: Dict, queue: str, used: int, limit: int, size: int, growth: float) -> bool:
         """Whether the caller may send a message of this size."""
         if is_in_task() and not current_task.request.children:
             return used <= NEXT_STEP_SHARE * limit
         free = (TASK_SHARE if is_in_task() else SENDER_SHARE) * limit - used
+        if growth:
+            need_of_chains = min(growth * self._bytes_of_backlog(d, queue), self._reserve_for_results(d, limit))
+            if need_of_chains > max(free + IDLE_EXTRA * limit, 0):
+                return False
         if self._reserve_for_results(d, RESULTS_SHARE * limit) <= free:
             return True
         return self._need_of_backlog(d, size) <= free + IDLE_EXTRA * limit
 
     def _need_of_backlog(self, d: Dict, size: int) -> float:
         """Estimate how many bytes the queued tasks will write, from this message's size and the stored results."""
-        tasks = sum(each.waiting + each.delayed + each.running for each in d.sub(self._queues).queues().values())
+        tasks = self._queued_tasks(d)
         return tasks * WRITES_PER_TASK * max(size, self._result_size(d)) if tasks else 0
+
+    def _bytes_of_backlog(self, d: Dict, queue: str) -> float:
+        """Estimate the size of all queued messages from the first ones in this queue."""
+        sizes = [getsizeof(message) for _, message in d.scan(self._cluster.folder("queues", queue), limit=SAMPLE)]
+        return self._queued_tasks(d) * mean(sizes) if sizes else 0
+
+    def _queued_tasks(self, d: Dict) -> int:
+        return sum(each.waiting + each.delayed + each.running for each in d.sub(self._queues).queues().values())
 
     def _result_size(self, d: Dict) -> float:
         """Estimate the size of a result from the stored ones. Returns 0 if there are none."""

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, nullcontext
 
 import pytest
-from celery import exceptions
+from celery import chain, exceptions
 from celery._state import _task_stack
 from celery.app.task import Context
 
@@ -284,6 +284,41 @@ def test_a_short_backlog_needs_little_room(node, app, share):
     for number in range(sent):
         app.backend.mark_as_done(f"task-{number}", "x" * 2000)
     assert sent > 2
+
+
+def send_chains(app, count):
+    for _ in range(count):
+        chain(app.tasks["text"].si(10) for _ in range(8)).delay()
+
+
+@pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
+def test_a_backlog_of_chains_leaves_room_for_each_step(node, app):
+    """A sender accepts only as many chains as there is room for the results of all their steps."""
+    with pytest.raises(DictFull):
+        send_chains(app, 500)
+    sent = len(node.sub("celery/queues/"))
+    for number in range(8 * sent):
+        app.backend.mark_as_done(f"task-{number}", "x" * 200)
+    assert sent > 50
+
+
+@pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
+@pytest.mark.parametrize(("query", "ignore_result"), [("", True), ("&max_bytes=100000", False)])
+def test_chains_need_no_room_for_ignored_or_evicted_results(node, url, query, ignore_result):
+    """Such chains may take as much of the dict as other tasks."""
+    with pytest.raises(DictFull):
+        send_chains(app_for(url + query, task_ignore_result=ignore_result), 500)
+    assert node.status().dict_bytes > 0.6 * SMALL_LIMIT
+
+
+@pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
+def test_plain_tasks_are_not_counted_as_chains(node, app):
+    """A chain is accepted behind a backlog of plain tasks, even if that many chains would not fit."""
+    for _ in range(120):
+        app.send_task("text")
+    node["other"] = bytes(SMALL_LIMIT // 4)
+    send_chains(app, 1)
+    assert len(node.sub("celery/queues/")) == 121
 
 
 def fill(node, share):

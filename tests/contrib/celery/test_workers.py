@@ -7,7 +7,7 @@ import time
 from statistics import median
 
 import pytest
-from celery import chord, group
+from celery import chain, chord, group
 from celery.exceptions import TaskRevokedError
 
 from replidict import DictFull
@@ -187,6 +187,21 @@ def test_a_result_that_does_not_fit_fails_its_task(node, url, tmp_path, acks_lat
         outcomes = [each.get(TIMEOUT, propagate=False) for each in results]
     errors = [each for each in outcomes if each != "x" * 50_000]
     assert 0 < len(errors) < 50 and all("task_ignore_result" in str(each) for each in errors)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("node", [2**20], indirect=True)
+def test_chains_end_although_their_results_do_not_fit(node, url, tmp_path):
+    """If the results of the accepted chains are larger than the sender has assumed, no chain stays pending."""
+    with shop_at(tmp_path, url, task_acks_late=True) as shop:
+        steps = [shop.app.tasks["text"].si(3000) for _ in range(8)]
+        results = [chain(step.clone() for step in steps).delay() for _ in range(70)]
+        shop.worker("a", "--without-mingle")
+        wait_until(lambda: not len(node.queue("celery/queues/celery/")), "the queue is empty")
+        assert {each.state for each in results} - {"SUCCESS"} == {"FAILURE"}
+        failed = next(each for each in results if each.failed())
+        with pytest.raises(DictFull, match="task_ignore_result"):
+            failed.parent.get(TIMEOUT)
 
 
 @pytest.mark.exhaustive
