@@ -180,6 +180,12 @@ def test_a_limited_cache_works_without_djangos_setup(run_script, limit):
     assert run_script(engine, "cache.set('a', 1); cache.set('b', 2); print(cache.get('b'))", **limit) == "2"
 
 
+def test_a_limited_cache_works_if_the_session_engine_is_not_installed(run_script):
+    """A worker may share the site's settings, but lack the packages that only its web server needs."""
+    code = "import django; django.setup(); cache.set('a', 1); print(cache.get('a'))"
+    assert run_script("import a_package_of_the_web_server", code, MAX_ENTRIES=10) == "1"
+
+
 def test_a_subclass_may_read_while_it_is_created(run_script):
     """This also holds if the session engine has its own `cache_key_prefix`."""
     backend = """

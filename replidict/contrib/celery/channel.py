@@ -35,7 +35,7 @@ from replidict.contrib.celery.reply_queues import (
     making_room,
     renew_reply_queue,
 )
-from replidict.contrib.celery.room import RoomCheck, results_of_chain
+from replidict.contrib.celery.room import RoomCheck, label_chain
 from replidict.contrib.celery.site import (
     PAGE,
     ClusterAccess,
@@ -336,9 +336,9 @@ class ReplidictChannel(virtual.Channel):
     @override
     def _put(self, queue: str, message: Payload, **kwargs: Any) -> None:
         self._warn_of_arguments(queue)
+        chain_results = label_chain(message)
         text = json.dumps(message)
         priority = self._get_message_priority(message)
-        chain_results = results_of_chain(message["headers"].get("id"))
 
         def put(d: Dict) -> None:
             if not message["headers"].get("retries"):  # a retry may use the reserved room

@@ -7,6 +7,7 @@ A chain stores a result for each step, so a backlog of chains needs room for all
 
 from __future__ import annotations
 
+import json
 import time
 from contextlib import suppress
 from contextvars import ContextVar
@@ -56,6 +57,9 @@ SAMPLE_EVERY = 10.0
 CHECKS_PER_LIMIT = 10_000
 """How often a channel looks at the size of the dict while it sends as many bytes as the dict's limit."""
 
+CHAIN_RESULTS = "replidict_chain_results"
+"""The property of a message that says how many results its chain has left to store."""
+
 expected_quotas: dict[str, int | None] = {}
 """The prefix and `max_bytes` of this process's result backends. Their quotas exist only once a worker has run."""
 
@@ -63,14 +67,12 @@ _result_sizes: WeakKeyDictionary[ClusterAccess, tuple[float, float]] = WeakKeyDi
 """The estimated size of a result for each broker, and the monotonic time until which that estimate is used."""
 
 _chain_being_sent: ContextVar[tuple[str, int]] = ContextVar("replidict.celery.chain", default=("", 0))
-"""The id of the task with which this thread has last started a chain, and how many results that chain stores."""
+"""The task with which this thread has last started or continued a chain, and how many results it has left."""
 
 
 def _note_chain(body: Any, headers: dict[str, Any], **_: Any) -> None:
     """Count the results of a chain that is being sent. The channel gets the steps only in serialized form."""
     if not expected_quotas or not isinstance(body, tuple):  # protocol 1 has a dict, without a list of steps
-        return
-    if is_in_task() and current_task.request.chain:  # this continues a chain that was accepted
         return
     if later_steps := body[2].get("chain"):
         results = sum(map(_stores_result, later_steps)) + (not headers.get("ignore_result"))
@@ -87,17 +89,22 @@ def _stores_result(step: dict[str, Any]) -> bool:
     return not step.get("options", {}).get("ignore_result", is_ignored_by_default)
 
 
-def results_of_chain(task_id: str | None) -> int:
-    """Return how many results the chain will store that starts with this task, or 0 if none starts with it."""
-    first_id, results = _chain_being_sent.get()
-    return results if task_id == first_id else 0
+def label_chain(message: dict[str, Any]) -> int:
+    """If a message is a step of a chain, note in it how many results the chain has left to store. Returns that number
+    if the message starts the chain, and otherwise 0, because an accepted chain must go on."""
+    task_id, results = _chain_being_sent.get()
+    if message["headers"].get("id") != task_id:
+        return 0
+    message["properties"][CHAIN_RESULTS] = results
+    return 0 if is_in_task() and current_task.request.chain else results
 
 
-def is_nearly_full(d: Dict) -> bool:
-    """Whether the rest of the dict is kept for the tasks that were accepted."""
-    status = d.status()
-    limit = status.max_dict_bytes or 0
-    return 0 < SENDER_SHARE * limit < status.dict_bytes
+def _results_left(job: Any) -> int:
+    """Return the number that `label_chain` has noted in a queued message, or 0. The job need not be a message."""
+    try:
+        return int(json.loads(job)["properties"][CHAIN_RESULTS])
+    except (ValueError, TypeError, KeyError):
+        return 0
 
 
 def check_room_for_result(d: Dict, size: int, keys: list[str]) -> None:
@@ -135,13 +142,13 @@ class RoomCheck:
             return
         status = d.status()
         limit = status.max_dict_bytes or 0
-        # How many bytes of results each byte of such a message turns into. This is 0 unless it starts a chain.
-        growth = chain_results * max(SMALL_RESULT, self._result_size(d)) / size if limit and chain_results else 0
-        most_needed = max(RESULTS_SHARE * limit, growth * status.dict_bytes)
+        most_needed = RESULTS_SHARE * limit
+        if limit and chain_results:  # at worst, the dict holds nothing but such chains
+            most_needed = max(most_needed, status.dict_bytes / size * chain_results * self._step_size(d))
         if limit and status.dict_bytes + most_needed > SENDER_SHARE * limit:
             d.barrier()  # the size may be out of date
             used = d.status().dict_bytes
-            if not self._has_room(d, queue, used, limit, size, growth):
+            if not self._has_room(d, queue, used, limit, size, starts_chain=chain_results > 0):
                 raise DictFull(
                     f"the message for the queue {queue!r} was not sent: the dict has {used:,} of at most {limit:,} "
                     "bytes, and the rest is kept for the queued tasks and their results. Let the workers catch up, "
@@ -149,13 +156,13 @@ class RoomCheck:
                 )
         self._bytes_until_check = limit // CHECKS_PER_LIMIT
 
-    def _has_room(self, d: Dict, queue: str, used: int, limit: int, size: int, growth: float) -> bool:
+    def _has_room(self, d: Dict, queue: str, used: int, limit: int, size: int, starts_chain: bool) -> bool:
         """Whether the caller may send a message of this size."""
         if is_in_task() and not current_task.request.children:
             return used <= NEXT_STEP_SHARE * limit
         free = (TASK_SHARE if is_in_task() else SENDER_SHARE) * limit - used
-        if growth:
-            need_of_chains = min(growth * self._bytes_of_backlog(d, queue), self._reserve_for_results(d, limit))
+        if starts_chain:
+            need_of_chains = min(self._need_of_chains(d, queue), self._reserve_for_results(d, limit))
             if need_of_chains > max(free + IDLE_EXTRA * limit, 0):
                 return False
         if self._reserve_for_results(d, RESULTS_SHARE * limit) <= free:
@@ -164,16 +171,24 @@ class RoomCheck:
 
     def _need_of_backlog(self, d: Dict, size: int) -> float:
         """Estimate how many bytes the queued tasks will write, from this message's size and the stored results."""
-        tasks = self._queued_tasks(d)
+        tasks = sum(self._lengths(d).values())
         return tasks * WRITES_PER_TASK * max(size, self._result_size(d)) if tasks else 0
 
-    def _bytes_of_backlog(self, d: Dict, queue: str) -> float:
-        """Estimate the size of all queued messages from the first ones in this queue."""
-        sizes = [getsizeof(message) for _, message in d.scan(self._cluster.folder("queues", queue), limit=SAMPLE)]
-        return self._queued_tasks(d) * mean(sizes) if sizes else 0
+    def _need_of_chains(self, d: Dict, queue: str) -> float:
+        """Estimate how many bytes the chains in a queue will write, from its first messages."""
+        prefix = self._cluster.folder("queues", queue)
+        sample = [_results_left(job) for _, job in d.scan(prefix, limit=SAMPLE)]
+        length = self._lengths(d).get(prefix.removeprefix(self._queues), 0)
+        return length * mean(sample) * self._step_size(d) if sample else 0
 
-    def _queued_tasks(self, d: Dict) -> int:
-        return sum(each.waiting + each.delayed + each.running for each in d.sub(self._queues).queues().values())
+    def _lengths(self, d: Dict) -> dict[str, int]:
+        """Return how many tasks each queue has, by its prefix within the folder of the queues."""
+        queues = d.sub(self._queues).queues()
+        return {prefix: each.waiting + each.delayed + each.running for prefix, each in queues.items()}
+
+    def _step_size(self, d: Dict) -> float:
+        """Estimate how many bytes one step of a chain stores."""
+        return max(SMALL_RESULT, self._result_size(d))
 
     def _result_size(self, d: Dict) -> float:
         """Estimate the size of a result from the stored ones. Returns 0 if there are none."""

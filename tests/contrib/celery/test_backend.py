@@ -312,13 +312,25 @@ def test_chains_need_no_room_for_ignored_or_evicted_results(node, url, query, ig
 
 
 @pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
-def test_plain_tasks_are_not_counted_as_chains(node, app):
-    """A chain is accepted behind a backlog of plain tasks, even if that many chains would not fit."""
-    for _ in range(120):
-        app.send_task("text")
-    node["other"] = bytes(SMALL_LIMIT // 4)
-    send_chains(app, 1)
-    assert len(node.sub("celery/queues/")) == 121
+@pytest.mark.parametrize("queue", ["celery", "mail"])
+def test_plain_tasks_are_not_counted_as_chains(node, app, queue):
+    """Chains are accepted beside a backlog of plain tasks, even if that many chains would not fit."""
+    app.backend.mark_as_done("report", "x" * (SMALL_LIMIT // 200))
+    for _ in range(200):
+        app.send_task("text", queue=queue)
+    send_chains(app, 3)
+    assert len(node.sub("celery/queues/")) == 203
+
+
+@pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
+def test_an_ordinary_failure_reaches_each_step_of_a_chain_in_a_nearly_full_dict(node, app):
+    """Otherwise a caller who waits for a step in the middle would wait for ever."""
+    steps = [app.tasks["text"].si(10).set(task_id=name) for name in ("last", "middle")]
+    fill(node, 0.92)
+    node.barrier()
+    app.backend.store_result("earlier", "x" * 2000, "SUCCESS")  # the backend now knows the size of the dict
+    app.backend.mark_as_failure("first", ValueError("no"), request=Context(id="first", chain=steps))
+    assert [app.AsyncResult(name).state for name in ("first", "middle", "last")] == ["FAILURE"] * 3
 
 
 def fill(node, share):
