@@ -16,7 +16,8 @@ from itertools import product
 from typing import Any
 
 from benchmarks.harness.benchmark import Benchmark
-from benchmarks.harness.settings import Measured, Settings, complaints, latency
+from benchmarks.harness.clusters import Cluster
+from benchmarks.harness.settings import Measured, Settings
 from benchmarks.reports.results import ANY, Note, Row, Step
 from benchmarks.support.measure import run_threads
 from benchmarks.support.processes import Child, Failed
@@ -24,8 +25,8 @@ from benchmarks.support.processes import Child, Failed
 WRITE = "write"
 PUT = "PUT over HTTP"
 CALLS = {
-    "replidict": (WRITE, "increment", "transact", "edit", "lock", "job", PUT),
-    "etcd": (WRITE, "transact", "lock", PUT),
+    "replidict": ("increment", "transact", "edit", "lock", "job", PUT),
+    "etcd": ("transact", "lock", PUT),
 }
 WITHOUT_VALUE = ("increment", "lock")
 """These are measured once, and compared with a write of the smallest value."""
@@ -52,27 +53,33 @@ def puts_over_http(client: Child, value_bytes: int, seconds: float) -> dict[str,
         return run_threads(partial(put, connection), [[request["path"]]], seconds)
 
 
-def rows(system: str, place: str, client: Child, calls: list[str], seconds: float) -> Iterator[Row | Note]:
-    """Time each call with each size. The write comes first, because the others are compared with it."""
-    write_ms = 0.0
-    for size, call in product(SIZES, calls):
+def timed(client: Child, call: str, value_bytes: int, seconds: float) -> dict[str, float]:
+    """Return the figures of one call. Raises `Failed` if it has ever failed, because they would mislead."""
+    if call == PUT:
+        found = puts_over_http(client, value_bytes, seconds)
+    else:
+        found = client.call("calls", call=call, value_bytes=value_bytes, seconds=seconds)
+    if found["errors"]:
+        raise Failed(f"{call} has failed {found['errors']} times, first with {found['error']}")
+    return {name: found[name] for name in ("p50 ms", "per s")}
+
+
+def rows(cluster: Cluster, place: str, calls: list[str], size: int, seconds: float) -> Iterator[Row]:
+    """Time each call right after a write, so that a slow moment of the machine affects both."""
+    client = cluster.at(place)
+    for call in calls:
         if call in WITHOUT_VALUE and size != SIZES[0]:
             continue
-        if call == PUT:
-            found = puts_over_http(client, size, seconds)
-        else:
-            found = client.call("calls", call=call, value_bytes=size, seconds=seconds)
-        if not found["count"]:
-            raise Failed(f"{system}, {call}: every call failed, the first with {found['error']}")
-        if call == WRITE:
-            write_ms = found["p50 ms"]
+        write = timed(client, WRITE, size, seconds)
+        yield Row(cluster.system, {"call": WRITE, "bytes": size, "at": place}, write)
+        figures = timed(client, call, size, seconds)
         case: dict[str, str | int] = {"call": call, "bytes": ANY if call in WITHOUT_VALUE else size, "at": place}
-        yield Row(system, case, latency(found) | {"p50 / write": found["p50 ms"] / write_ms})
-        yield from complaints(f"{system}, {call}", found)
+        yield Row(cluster.system, case, figures | {"p50 / write": figures["p50 ms"] / write["p50 ms"]})
 
 
 def measure(settings: Settings) -> Measured:
-    """All rounds share the same clusters, and the systems take turns."""
+    """All rounds share the same clusters, and the systems take turns. The large values come last, because they leave
+    background work behind."""
     can_serve = all(find_spec(name) for name in ("starlette", "uvicorn", "prometheus_client"))
     if not can_serve:
         yield Note("HTTP is left out: it needs the extra `serve` (pip install --editable '.[serve]')")
@@ -81,12 +88,12 @@ def measure(settings: Settings) -> Measured:
         clusters = [stack.enter_context(settings.cluster(system)) for system in systems]
         for cluster in clusters:
             cluster.fill(KEYS)
-        rounds = settings.pick(5, 1)
-        for number in range(1, rounds + 1):
-            yield Step(f"round {number} of {rounds}")
+        rounds = settings.pick(9, 1)
+        for size, number in product(SIZES, range(1, rounds + 1)):
+            yield Step(f"values of {size:,} bytes, round {number} of {rounds}")
             for cluster, place in product(clusters, ("leader", "follower")):
                 calls = [call for call in CALLS[cluster.system] if call != PUT or can_serve]
-                yield from rows(cluster.system, place, cluster.at(place), calls, settings.pick(0.15, 0.02))
+                yield from rows(cluster, place, calls, size, settings.pick(0.06, 0.02))
     yield Note("three nodes and one caller; a lock is acquired and released, and a job is put, taken and finished")
     if "etcd" in systems:
         yield Note(
