@@ -24,7 +24,7 @@ from replidict.api.for_adapters.writes import BlindWrite
 from replidict.contrib.celery.chords import Chord
 from replidict.contrib.celery.chunks import sending_callback
 from replidict.contrib.celery.result_quota import quota_of
-from replidict.contrib.celery.room import check_room_for_result, expected_quotas
+from replidict.contrib.celery.room import check_room_for_result, expected_quotas, is_nearly_full
 from replidict.contrib.celery.site import ClusterUnavailable, Dict, MessageTooLarge, cluster_of, logger, masked
 from replidict.contrib.celery.unused_settings import check_backend
 from replidict.contrib.celery.waiting import StateWait
@@ -139,9 +139,9 @@ class ReplidictBackend(KeyValueStoreBackend):
         self, task_id: str, exc: Exception, traceback: Any = None, request: Any = None, *args: Any, **kwargs: Any
     ) -> None:
         """Celery also stores the failure for each later step of a chain, which would use up the last room of a full
-        dict. So only the last step and those of groups and chords get a `DictFull`."""
-        steps = getattr(request, "chain", None)
-        if isinstance(exc, DictFull) and isinstance(steps, list) and len(steps) > 1:
+        dict. So only the last step and those of groups and chords get that dict's `DictFull`."""
+        steps = getattr(request, "chain", None) or []
+        if isinstance(exc, DictFull) and len(steps) > 1 and self._cluster.call(is_nearly_full, wait_out_outage=True):
             last, *others = steps  # Celery lists them in reverse
             request = copy(request)
             request.chain = [last, *filter(_is_part_of_canvas, others)]

@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 
 from celery import current_app, current_task, signals
 
-from replidict import DictFull
+from replidict import DictFull, Queue
 from replidict.contrib.celery.site import ClusterAccess, Dict, is_in_task
 from replidict.errors import MissingRight
 
@@ -49,7 +49,7 @@ WRITES_PER_TASK = 2
 """A queued task needs room for this many values: its result, and the next step of its chain."""
 
 SAMPLE = 10
-"""How many results are read to estimate the size of one. Task ids are random, and so are the first keys."""
+"""How many results, or jobs of a queue, are read for an estimate. The first results will do, as task ids are random."""
 
 SAMPLE_EVERY = 10.0
 """For how many seconds a process keeps that estimate. Results may be megabytes each."""
@@ -107,6 +107,23 @@ def _results_left(job: Any) -> int:
         return 0
 
 
+def _results_left_in(queue: Queue[Any], length: int) -> float:
+    """Estimate how many results the chains in a queue have left to store, from jobs that are spread evenly over it."""
+    first = queue.scan(limit=1)
+    if not first:
+        return 0
+    offsets = {int((part + 0.5) * length / SAMPLE) for part in range(SAMPLE)}
+    sample = [job for offset in offsets for job in queue.scan(after=first[0].number + offset - 1, limit=1)]
+    return length * mean(_results_left(job.value) for job in sample) if sample else 0
+
+
+def is_nearly_full(d: Dict) -> bool:
+    """Whether the rest of the dict is kept for the tasks that were accepted."""
+    status = d.status()
+    limit = status.max_dict_bytes or 0
+    return 0 < SENDER_SHARE * limit < status.dict_bytes
+
+
 def check_room_for_result(d: Dict, size: int, keys: list[str]) -> None:
     """Raise `DictFull` unless there is room to store a result of this size under each of the keys."""
     if size <= SMALL_RESULT:
@@ -148,7 +165,7 @@ class RoomCheck:
         if limit and status.dict_bytes + most_needed > SENDER_SHARE * limit:
             d.barrier()  # the size may be out of date
             used = d.status().dict_bytes
-            if not self._has_room(d, queue, used, limit, size, starts_chain=chain_results > 0):
+            if not self._has_room(d, used, limit, size, starts_chain=chain_results > 0):
                 raise DictFull(
                     f"the message for the queue {queue!r} was not sent: the dict has {used:,} of at most {limit:,} "
                     "bytes, and the rest is kept for the queued tasks and their results. Let the workers catch up, "
@@ -156,13 +173,13 @@ class RoomCheck:
                 )
         self._bytes_until_check = limit // CHECKS_PER_LIMIT
 
-    def _has_room(self, d: Dict, queue: str, used: int, limit: int, size: int, starts_chain: bool) -> bool:
+    def _has_room(self, d: Dict, used: int, limit: int, size: int, starts_chain: bool) -> bool:
         """Whether the caller may send a message of this size."""
         if is_in_task() and not current_task.request.children:
             return used <= NEXT_STEP_SHARE * limit
         free = (TASK_SHARE if is_in_task() else SENDER_SHARE) * limit - used
         if starts_chain:
-            need_of_chains = min(self._need_of_chains(d, queue), self._reserve_for_results(d, limit))
+            need_of_chains = min(self._need_of_chains(d), self._reserve_for_results(d, limit))
             if need_of_chains > max(free + IDLE_EXTRA * limit, 0):
                 return False
         if self._reserve_for_results(d, RESULTS_SHARE * limit) <= free:
@@ -174,12 +191,11 @@ class RoomCheck:
         tasks = sum(self._lengths(d).values())
         return tasks * WRITES_PER_TASK * max(size, self._result_size(d)) if tasks else 0
 
-    def _need_of_chains(self, d: Dict, queue: str) -> float:
-        """Estimate how many bytes the chains in a queue will write, from its first messages."""
-        prefix = self._cluster.folder("queues", queue)
-        sample = [_results_left(job) for _, job in d.scan(prefix, limit=SAMPLE)]
-        length = self._lengths(d).get(prefix.removeprefix(self._queues), 0)
-        return length * mean(sample) * self._step_size(d) if sample else 0
+    def _need_of_chains(self, d: Dict) -> float:
+        """Estimate how many bytes the queued chains will write."""
+        lengths = self._lengths(d).items()
+        results = sum(_results_left_in(d.queue(self._queues + prefix), length) for prefix, length in lengths if length)
+        return results * self._step_size(d)
 
     def _lengths(self, d: Dict) -> dict[str, int]:
         """Return how many tasks each queue has, by its prefix within the folder of the queues."""

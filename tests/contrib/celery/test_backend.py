@@ -286,17 +286,21 @@ def test_a_short_backlog_needs_little_room(node, app, share):
     assert sent > 2
 
 
-def send_chains(app, count):
-    for _ in range(count):
-        chain(app.tasks["text"].si(10) for _ in range(8)).delay()
+def send_chains(app, count, queues=1):
+    for number in range(count):
+        chain(app.tasks["text"].si(10).set(queue=f"queue{number % queues}") for _ in range(8)).delay()
 
 
 @pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
-def test_a_backlog_of_chains_leaves_room_for_each_step(node, app):
-    """A sender accepts only as many chains as there is room for the results of all their steps."""
+@pytest.mark.parametrize(("queues", "plain_tasks"), [(1, 0), (6, 0), (1, 10)])
+def test_a_backlog_of_chains_leaves_room_for_each_step(node, app, queues, plain_tasks):
+    """A sender accepts only as many chains as there is room for the results of all their steps, also if they are in
+    several queues, or behind plain tasks."""
+    for _ in range(plain_tasks):
+        app.send_task("text", queue="queue0")
     with pytest.raises(DictFull):
-        send_chains(app, 500)
-    sent = len(node.sub("celery/queues/"))
+        send_chains(app, 500, queues)
+    sent = len(node.sub("celery/queues/")) - plain_tasks
     for number in range(8 * sent):
         app.backend.mark_as_done(f"task-{number}", "x" * 200)
     assert sent > 50
@@ -312,24 +316,25 @@ def test_chains_need_no_room_for_ignored_or_evicted_results(node, url, query, ig
 
 
 @pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
-@pytest.mark.parametrize("queue", ["celery", "mail"])
+@pytest.mark.parametrize("queue", ["queue0", "mail"])
 def test_plain_tasks_are_not_counted_as_chains(node, app, queue):
     """Chains are accepted beside a backlog of plain tasks, even if that many chains would not fit."""
     app.backend.mark_as_done("report", "x" * (SMALL_LIMIT // 200))
+    send_chains(app, 3)
     for _ in range(200):
         app.send_task("text", queue=queue)
     send_chains(app, 3)
-    assert len(node.sub("celery/queues/")) == 203
+    assert len(node.sub("celery/queues/")) == 206
 
 
 @pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
-def test_an_ordinary_failure_reaches_each_step_of_a_chain_in_a_nearly_full_dict(node, app):
+@pytest.mark.parametrize(("share", "error"), [(0.92, ValueError("no")), (0.1, DictFull("a quota of the task's own"))])
+def test_an_ordinary_failure_reaches_each_step_of_a_chain(node, app, share, error):
     """Otherwise a caller who waits for a step in the middle would wait for ever."""
     steps = [app.tasks["text"].si(10).set(task_id=name) for name in ("last", "middle")]
-    fill(node, 0.92)
-    node.barrier()
+    fill(node, share)
     app.backend.store_result("earlier", "x" * 2000, "SUCCESS")  # the backend now knows the size of the dict
-    app.backend.mark_as_failure("first", ValueError("no"), request=Context(id="first", chain=steps))
+    app.backend.mark_as_failure("first", error, request=Context(id="first", chain=steps))
     assert [app.AsyncResult(name).state for name in ("first", "middle", "last")] == ["FAILURE"] * 3
 
 
