@@ -108,7 +108,8 @@ def _results_left(job: Any) -> int:
 
 
 def _results_left_in(queue: Queue[Any], length: int) -> float:
-    """Estimate how many results the chains in a queue have left to store, from jobs that are spread evenly over it."""
+    """Estimate how many results the chains in a queue have left to store, from a sample of its jobs. Gaps in their
+    numbers shift the sample towards the front."""
     first = queue.scan(limit=1)
     if not first:
         return 0
