@@ -18,11 +18,10 @@ from typing import Any
 import pytest
 
 from examples import chat
-from examples.local import three_nodes
 from examples.settings import DEFAULTS, edit, reload_on_change
 from examples.unique_ids import take_block
 from replidict import AccessDenied, DictFull, DiskFull, Options, OutcomeUnknown, ReplicatedDict
-from replidict.testing import fail_next
+from replidict.testing import Cluster, fail_next
 from tests.support.clusters import wait_until
 from tests.support.processes import command_lines
 
@@ -212,7 +211,7 @@ def test_a_block_of_ids_with_an_unknown_outcome_is_never_used(d) -> None:
 
 def test_one_node_opens_the_door_of_the_chat() -> None:
     """The doorkeeper stays the leader, so that the other nodes don't take their turns."""
-    with three_nodes() as nodes, nodes[0].watch("door") as watch:
+    with Cluster(timeout=60) as nodes, nodes[0].watch("door") as watch:
         asyncio.run(chat.main([node.aio for node in nodes]))
         assert watch.next(0) is not None
         assert watch.next(0) is None
