@@ -47,13 +47,12 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--publish",
         action="store_true",
-        help="run the long suite, or the named benchmarks, "
-        "and update the saved results and docs/reference/benchmarks.md",
+        help="run the long suite, or the named benchmarks, and update the saved results and the published pages",
     )
     parser.add_argument("--render", action="store_true", help="measure nothing: use the saved results")
     parser.add_argument("--json", type=Path, metavar="FILE", help="save the figures; other benchmarks in FILE are kept")
     parser.add_argument(
-        "--markdown", type=Path, metavar="FILE", help="write docs/reference/benchmarks.md with these figures"
+        "--markdown", type=Path, metavar="FILE", help="write the published pages to FILE, with these figures"
     )
     parser.add_argument("--picture", type=Path, metavar="FILE", help="draw the writes (.svg or .png; needs matplotlib)")
     parser.add_argument("--without", action="append", default=[], choices=PEERS, help="leave out a compared system")
@@ -71,7 +70,6 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         if found.quick or found.json or found.markdown or found.picture:
             parser.error("--publish can't be combined with --quick, --json, --markdown or --picture")
         found.json = page.RESULTS
-        found.markdown = page.PAGE
         found.picture = page.PICTURE
     if found.render and (found.names or found.all or not (found.json and found.json.is_file())):
         parser.error("--render takes neither names nor --all, and needs --publish or the --json of an earlier run")
@@ -144,11 +142,15 @@ def run(benchmark: Benchmark, settings: Settings, runs: int, progress: Progress,
 
 
 def write(options: argparse.Namespace, saved: Saved) -> None:
-    """Write the JSON file and the page. Called after each benchmark, so that an interrupted run keeps its results."""
+    """Write the JSON file and the pages after each benchmark, so that an interrupted run keeps its results."""
     if options.json:
         save(saved, options.json)
+    if options.publish:
+        for path in page.PAGES:
+            path.write_text(page.render(path.read_text(encoding="utf-8"), saved), encoding="utf-8")
     if options.markdown:
-        options.markdown.write_text(page.render(page.PAGE.read_text(), saved))
+        text = "\n".join(path.read_text(encoding="utf-8") for path in page.PAGES)
+        options.markdown.write_text(page.render(text, saved), encoding="utf-8")
 
 
 def measure(options: argparse.Namespace, saved: Saved) -> bool:

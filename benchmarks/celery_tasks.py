@@ -32,7 +32,7 @@ from celery import Celery, chord
 
 from benchmarks.harness.clusters import cluster
 from benchmarks.harness.settings import check_directory
-from benchmarks.reports.page import PAGE
+from benchmarks.reports.page import DETAILS
 from benchmarks.reports.progress import Progress
 from benchmarks.support.processes import ROOT, Failed, Program, cpu_seconds, exit_on_signals, wait_until
 from replidict import ReplicatedDict, __version__
@@ -252,12 +252,12 @@ def table(rows: Iterable[str], headings: list[str], columns: list[list[Figures]]
 
 
 def publish(text: str, rounds: int) -> None:
-    """Replace the table in the section "Celery" of the page."""
+    """Replace the table in the section "Celery" of RESULTS.md."""
     source = f"`python -m benchmarks.celery_tasks`, median of {rounds} rounds, {datetime.now(UTC).date()}"
-    page = PAGE.read_text(encoding="utf-8")
+    page = DETAILS.read_text(encoding="utf-8")
     start = page.index("\n|", page.index("\n## Celery\n"))
     end = page.index("</small>", start)
-    PAGE.write_text(f"{page[:start]}\n{text}\n\n<small>{source}{page[end:]}", encoding="utf-8")
+    DETAILS.write_text(f"{page[:start]}\n{text}\n\n<small>{source}{page[end:]}", encoding="utf-8")
 
 
 def main() -> None:
@@ -270,7 +270,7 @@ def main() -> None:
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--chords", action="store_true", help="measure large chords instead of backlogs")
     mode.add_argument("--kill", action="store_true", help="measure how soon a killed worker's task runs again")
-    mode.add_argument("--publish", action="store_true", help="write the table to docs/reference/benchmarks.md")
+    mode.add_argument("--publish", action="store_true", help="write the table to benchmarks/RESULTS.md")
     parser.add_argument("--directory", type=Path, default=ROOT, help="where the data goes; it should be on a real disk")
     parser.add_argument("--worker", help=argparse.SUPPRESS)
     parser.add_argument("--measure", help=argparse.SUPPRESS)

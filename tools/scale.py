@@ -1,4 +1,4 @@
-"""Simulates clusters with long distances or many read replicas, and prints the tables of docs/reference/benchmarks.md.
+"""Simulates clusters with long distances or many read replicas, and prints the tables of benchmarks/RESULTS.md.
 
 `python -m tools.scale TABLE` runs whole nodes on a simulated clock, network and disk, so its figures don't depend on
 the machine or its load. Each row combines three runs with different seeds.
@@ -145,7 +145,7 @@ def table(titles: str, rows: Iterator[list[object]]) -> None:
 
 
 def options_for(round_trip: float) -> Options:
-    """Return options that suit this round trip; see docs/reference/benchmarks.md."""
+    """Return options that suit this round trip; see benchmarks/RESULTS.md."""
     heartbeat = max(0.1, round_trip)
     return Options(heartbeat=heartbeat, election_timeout=max(0.5, 5 * heartbeat))
 

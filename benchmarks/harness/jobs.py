@@ -15,7 +15,7 @@ from itertools import pairwise
 from time import perf_counter, process_time, sleep
 from typing import Any
 
-from benchmarks.support.measure import mean_microseconds, run_each, run_paced, run_threads, summary
+from benchmarks.support.measure import mean_microseconds, run_paced, run_threads, summary
 from benchmarks.systems.clients import open_store
 from benchmarks.systems.store import Store, Value
 
@@ -142,14 +142,9 @@ class Jobs:
         """Return `count` random keys out of `keys`."""
         return [key_of(number) for number in self._random.choices(range(keys), k=count)]
 
-    def first_reads(self, *, keys: int) -> dict[str, Any]:
-        """Time half of the 100,000 local reads that replidict checks for lost changes."""
-        self._store.barrier()  # reads of absent keys would not count
-        return run_each(self._store.get, self._draw(keys, 50_000))
-
-    def mean_get(self, *, keys: int = 1000, count: int = 200_000) -> float:
+    def mean_get(self, *, keys: int = 1000) -> float:
         """Return the mean time of a local `get` in a plain loop, in microseconds."""
-        return mean_microseconds(self._store.get, self._draw(keys, count))
+        return mean_microseconds(self._store.get, self._draw(keys, 200_000))
 
     def fill(self, *, keys: int = 1000) -> None:
         """Store a short string under each key."""

@@ -1,7 +1,8 @@
-"""Fills the tables of docs/reference/benchmarks.md with saved results.
+"""Fills the tables of docs/reference/benchmarks.md and benchmarks/RESULTS.md with saved results.
 
-The text of the page is written by hand. Whatever stands between `<!-- table: NAME -->` and `<!-- end -->` is replaced
-by the table that `tables.toml` defines under that name. The name `machine` stands for the hardware and the software.
+The text of these pages is written by hand. Whatever stands between `<!-- table: NAME -->` and `<!-- end -->` is
+replaced by the table that `tables.toml` defines under that name. The name `machine` stands for the hardware and the
+software.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ from typing import Any
 from benchmarks.reports.results import Saved
 from benchmarks.support.processes import ROOT
 
-PAGE = ROOT / "docs/reference/benchmarks.md"
+SUMMARY = ROOT / "docs/reference/benchmarks.md"
+DETAILS = ROOT / "benchmarks" / "RESULTS.md"
+PAGES = (SUMMARY, DETAILS)
 PICTURE = ROOT / "docs/reference/benchmarks.svg"
 RESULTS = ROOT / "benchmarks" / "results.json"
 TABLES: dict[str, dict[str, Any]] = tomllib.loads(Path(__file__).with_name("tables.toml").read_text(encoding="utf-8"))
@@ -89,7 +92,7 @@ def benchmarks_of(layout: dict[str, Any]) -> dict[str, str]:
 
 
 def shown_benchmarks() -> set[str]:
-    """Return the names of the benchmarks that have figures on the page."""
+    """Return the names of the benchmarks that have figures on a page."""
     return {name for layout in TABLES.values() for name in benchmarks_of(layout).values()}
 
 

@@ -75,11 +75,14 @@ def computing(client: Child, threads: int) -> Iterator[None]:
 
 def own_calls(settings: Settings, port: int, share: bool) -> Measured:
     """The busy program's own calls. Priorities keep the leader in place, or it would hand over."""
+    is_thorough = settings.all_cases and not settings.quick
+    places = ("leader", "follower") if is_thorough else ("leader",)
+    rates = (5, None) if is_thorough else (None,)
     with settings.cluster(share=share, pinned=True) as cluster:
-        for place, threads in product(settings.pick(("leader", "follower"), ("leader",)), settings.pick((1, 4), (1,))):
+        for place, threads in product(places, settings.pick((1, 4), (1,))):
             client = cluster.at(place)
             with computing(client, threads):
-                for rate in settings.pick((5, None), (None,)):
+                for rate in rates:
                     pace = {"per_second": rate, "seconds": settings.pick(DURATIONS[threads, rate], 0.2)}
                     trip = client.call("round_trips", port=port, **pace)["p50 ms"]
                     write, read = (client.call("paced", kind=kind, **pace) for kind in ("write", "read"))
@@ -151,10 +154,11 @@ def measure(settings: Settings) -> Measured:
     with echo_server() as port:
         for share in settings.pick((False, True), (False,)):
             yield from own_calls(settings, port, share)
-    for share in settings.pick((False, True), (False,)):
-        yield from beside_event_loop(settings, share)
     yield from cost(settings)
-    yield from other_members(settings)
+    if settings.all_cases:
+        for share in settings.pick((False, True), (False,)):
+            yield from beside_event_loop(settings, share)
+        yield from other_members(settings)
 
 
 BENCHMARK = Benchmark("busy", "Beside threads that compute: median times", measure)

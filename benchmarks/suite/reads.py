@@ -32,14 +32,11 @@ def one_case(settings: Settings, client: Child, system: str, kind: str, place: s
 
 def of(settings: Settings, cluster: Cluster, name: str, kinds: list[tuple[str, int]]) -> Measured:
     """Measure each kind of read, with its number of threads, on the leader and on a follower."""
-    keys = key_count(settings)
     with_follower = settings.all_cases and name not in (LEASE, "hashicorp/raft")
     for place in ("leader", "follower") if with_follower else ("leader",):
         client = cluster.at(place)
         if name == "replidict":
-            first = in_microseconds(latency(client.call("first_reads", keys=keys)))
-            first["mean in a loop us"] = client.call("mean_get", keys=keys, count=50_000)  # the other first reads
-            yield Row(name, {"read": "first", "at": place, "threads": 1}, first)
+            client.call("barrier")  # reads of absent keys would be too fast
         for kind, threads in kinds:
             yield from one_case(settings, client, name, kind, place, threads)
 
@@ -62,8 +59,7 @@ def measure(settings: Settings) -> Measured:
     yield Note(
         "PySyncObj has no linearizable read; etcd's local read is its serializable one, and hashicorp/raft's "
         "linearizable one is `VerifyLeader` and a look into the leader's map. `p50` of a local read "
-        "includes reading the clock, `mean in a loop` does not. `first` stands for a dict's first 100,000 local reads, "
-        "which are checked for lost changes."
+        "includes reading the clock, `mean in a loop` does not."
     )
 
 

@@ -85,17 +85,6 @@ def cycle_for(items: Sequence[T], seconds: float) -> Iterator[T]:
             return
 
 
-def run_each(operation: Operation, keys: Sequence[str]) -> dict[str, Any]:
-    """Call the operation once for each key, from this thread."""
-    record = list[float]()
-    start = perf_counter()
-    for key in keys:
-        before = perf_counter()
-        operation(key)
-        record.append(perf_counter() - before)
-    return summary(record, perf_counter() - start)
-
-
 def run_paced(operation: Callable[[], object], per_second: float | None, seconds: float) -> dict[str, Any]:
     """Call the operation from this thread at a steady rate, or back to back if `per_second` is None."""
     record = list[float]()

@@ -394,10 +394,11 @@ def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> N
     assert {each.strip() for each in compared} == {"SQLite commit", "bare replication", *systems[1:]}
     assert "writes (1 of 2): starting" in done.stderr and "reads (2 of 2): replidict, local, leader" in done.stderr
     kinds = {(row["case"]["read"], row["case"]["at"]) for row in found["reads"]["rows"]}
-    assert kinds == {("record", "leader"), *product(["first", "local", "linearizable"], ["leader", "follower"])}
+    assert kinds == {("record", "leader"), *product(["local", "linearizable"], ["leader", "follower"])}
     text = (tmp_path / "out.md").read_text()
     assert re.search(r"\| 16 threads on a follower \| [\d,.]+/s<br>[^|]+(\| n/a ){3}\| [\d,.]+/s", text)
-    assert page.cell(found["reads"], page.TABLES["headlines"]["rows"]["Plain read, first 100,000"]).endswith(" µs")
+    plain_read = page.TABLES["headlines"]["rows"]["Plain read ²"]
+    assert page.cell(found["reads"], plain_read | {"system": "replidict"}).endswith(" µs")
     assert "`python -m benchmarks writes --quick`, one round" in text and "Not measured yet" in text
     assert "writes: " in done.stdout
 
@@ -616,9 +617,9 @@ def test_quick_runs_are_not_published(capsys: pytest.CaptureFixture[str]) -> Non
     assert "can't be combined with --quick" in capsys.readouterr().err
 
 
-def test_the_page_shows_the_saved_results() -> None:
-    """docs/reference/benchmarks.md has every table once, with the saved figures. `--publish` renews all of them."""
-    text = page.PAGE.read_text()
+def test_the_pages_show_the_saved_results() -> None:
+    """The published pages have every table once, with the saved figures. `--publish` renews all of them."""
+    text = "".join(path.read_text(encoding="utf-8") for path in page.PAGES)
     saved = load(page.RESULTS)
     assert page.render(text, saved) == text, "run python -m benchmarks --publish --render"
     assert sorted(re.findall(r"<!-- table: (\S+) -->", text)) == sorted([*page.TABLES, "machine"])

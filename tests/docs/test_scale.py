@@ -1,4 +1,4 @@
-"""The code that makes the figures of docs/reference/benchmarks.md still runs, and confirms what the page says."""
+"""The code that makes the figures of benchmarks/RESULTS.md still runs, and confirms what the page says."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_readers_keep_up() -> None:
 
 
 def test_every_table_is_on_the_page() -> None:
-    """docs/reference/benchmarks.md contains each table that `python -m tools.scale` makes, with the same column
+    """benchmarks/RESULTS.md contains each table that `python -m tools.scale` makes, with the same column
     titles."""
-    page = (ROOT / "docs/reference/benchmarks.md").read_text()
+    page = (ROOT / "benchmarks/RESULTS.md").read_text()
     assert [name for name, (titles, _) in ROWS.items() if f"| {titles.replace('; ', ' | ')} |" not in page] == []
