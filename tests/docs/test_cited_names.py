@@ -39,7 +39,7 @@ def is_defined(name: str) -> bool:
 @pytest.mark.parametrize(
     ("page", "heading", "folder"),
     [
-        ("guarantees.md", "Test", "tests"),
+        ("internals/design.md", "Test", "tests"),
         ("internals/raft.md", "Test", "tests"),
         ("internals/raft.md", "Function", "replidict"),
         ("internals/design.md", "Functions", "replidict"),
@@ -53,7 +53,7 @@ def test_cited_functions_exist(page, heading, folder):
 def test_ci_runs_the_tests_of_the_guarantees():
     """Each test in the table of failures has a case outside the exhaustive tier. A scenario must belong to a mutant,
     because `test_a_story_ends_well` runs those."""
-    names = {f"tests/{name}" for name in cited("guarantees.md", "Test")}
+    names = {f"tests/{name}" for name in cited("internals/design.md", "Test")}
     scenarios = {mutant.scenario.__name__ for mutant in MUTANTS.values() if mutant.scenario}
     tests = {name for name in names if name.partition("::")[2] not in scenarios}
     command = [sys.executable, "-m", "pytest", "--collect-only", "-m", "not exhaustive", *tests]
