@@ -1,4 +1,7 @@
-"""`ConsistentView`, a mapping whose reads are linearizable, or have a limit on their staleness."""
+"""`ConsistentView`, a mapping whose reads are linearizable, or have a limit on their staleness.
+
+It wraps the dict, so that the dict's own plain reads pay nothing for it.
+"""
 
 from __future__ import annotations
 

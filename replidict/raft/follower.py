@@ -8,7 +8,7 @@ Rules:
    entry matches.
 3. On a slow line, one large message can hold up the heartbeats for longer than the election timeout. So its arriving
    bytes count as hearing from the leader, and the follower sends empty acknowledgements meanwhile, so that the leader
-   hears from the follower, too.
+   hears from the follower, too. The transport's pings don't count, because a former leader sends them as well.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A token is `rdt_`, a public id, `_`, and a secret of 256 random bits. The keys are those of SCRAM (RFC 5802, section 3),
 without its key stretching, which a random secret doesn't need. The verifier is SCRAM's StoredKey followed by its
 ServerKey. With it, a node can check a holder's proof and prove itself in return, but it can't compute a holder's proof.
+
+As in SCRAM, somebody who steals the verifier and can intercept the holder's connections can pose as a node, and then
+learns enough to act as the token.
 """
 
 from __future__ import annotations
