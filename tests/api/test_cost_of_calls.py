@@ -280,7 +280,7 @@ def work_inside(work, d, size, scene):
 )
 def test_a_call_costs_no_more_than_its_job(tmp_path, work, kind, work_in, scene):
     """The work of a call doesn't grow with the size of the dict, or with what the caller has read or written before.
-    The exceptions are listed in docs/guides/performance.md."""
+    The exceptions are in docs/guides/performance.md, and in the docstrings of `scan` and `Transaction`."""
     with cluster(tmp_path, 1, options=OPTIONS, timeout=60) as [node], ExitStack() as stack:
         d = node if kind == "own" else stack.enter_context(opener_for(node, tmp_path, kind, timeout=60)())
         if scene == "beside a writer":
