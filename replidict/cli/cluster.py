@@ -138,6 +138,7 @@ def members(client: Client, as_json: bool) -> None:
 
     Below the table is the failure tolerance: how many more voters can be lost without stopping writes. It is
     followed by links that are down or slow, a second cluster if one was found, and the leader's automatic changes.
+    LAST HEARD starts again at an election, so trust those lines to tell whether a member is up.
     """
     node = client.request(msg.GetStatusRequest).status
     if not node.cluster_id:

@@ -85,6 +85,10 @@ class Scheduler(beat.Scheduler):
     One beat sends the tasks, and the times of the last runs are replicated. Each run is sent at most once. A run is
     lost if the sender crashes in the moment between recording it and handing it to the broker.
 
+    If an entry's interval changes, the new one begins at the last run. After a change of its crontab, solar schedule or
+    `timezone`, it waits for its next time. The first interval of a new or renamed entry begins when the sender was
+    started. A removed entry's last run is forgotten after a day.
+
     The Celery setting `beat_replidict` is a `replidict:` URL, or a dict with the arguments of `ReplicatedDict`, where
     `share` is True by default. Or the dict has `connect`, with the addresses of a cluster, and the other arguments of
     `ReplicatedDict.connect`. By default, the process copies only the scheduler's keys. There are two more settings:
