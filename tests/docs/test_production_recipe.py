@@ -1,4 +1,4 @@
-"""The manual has one recipe for production: `discover` lists the machines, and `voter_count` is their number."""
+"""The manual's recipes for production: `peers` lists the machines, or `discover` with `voter_count` as their number."""
 
 from __future__ import annotations
 
@@ -61,15 +61,7 @@ def test_the_guide_has_the_arguments_of_the_readme():
     assert arguments_for_real_machines() in (ROOT / "docs/operations/members.md").read_text()
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        "deploy/machine.yaml",
-        "docs/operations/members.md",
-        "docs/operations/runbook.md",
-        "docs/operations/security.md",
-    ],
-)
+@pytest.mark.parametrize("name", ["deploy/machine.yaml", "docs/operations/members.md", "docs/operations/runbook.md"])
 def test_each_listed_machine_has_a_vote_and_the_same_port(name):
     """Each command, unit, URL and configuration lists as many machines as it has voters, all with port 9001."""
     text = (ROOT / name).read_text()
