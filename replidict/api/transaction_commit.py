@@ -146,7 +146,7 @@ class Commit:
 
 
 def conflict(
-    keys: Sequence[Hashable], then: str = "nothing was written; run the transaction again"
+    keys: Sequence[Hashable], then: str = "nothing was written; run the transaction again, as `transact` does"
 ) -> TransactionConflict:
     """Return the error for a conflict on `keys`. No keys means a conflict on a prefix or the whole dict. The message
     ends with `then`."""

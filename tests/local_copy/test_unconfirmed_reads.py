@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -20,15 +21,18 @@ from tests.support.internals import copy_of
 
 
 @contextmanager
-def stale_node_without_leader(root, missed, kind="own", known=("old", "unchanged")):
+def stale_node_without_leader(root, missed, kind="own", known=("old", "unchanged"), has_read=True):
     """Yield a dict whose node has missed the `missed` values and has no leader, and the function `errors_of`. That
     function starts the given writes, starts a second node while they wait, and returns each write's error or None.
+    If no keys are `known`, the node has lost its disk, and needs both others.
     """
     with cluster(root, options=QUICK, timeout=60) as nodes:
         addresses = [node.status().address for node in nodes]
         nodes[0].update(dict.fromkeys(known, "old"))
         nodes[0].close()
         nodes[1].update(missed)
+    if not known:
+        shutil.rmtree(root / "n0")
     with ExitStack() as stack:
         d = stack.enter_context(open_member(root, addresses, 0, options=QUICK, timeout=60))
         if kind != "own":
@@ -36,7 +40,7 @@ def stale_node_without_leader(root, missed, kind="own", known=("old", "unchanged
             assert not d.wait_ready(0)
         # `connect` has already shown its copy. Without a leader, it keeps looking for another node, and a read with a
         # timeout of 0 fails between two connections.
-        if not kind.startswith("connected"):
+        if has_read and not kind.startswith("connected"):
             wait_until(lambda: copy_of(d).is_unconfirmed, "only the confirmation is missing")
             d.get("anything", timeout=0)  # makes the copy fall back
 
@@ -47,7 +51,8 @@ def stale_node_without_leader(root, missed, kind="own", known=("old", "unchanged
             with ThreadPoolExecutor(len(writes)) as pool:
                 running = [pool.submit(write) for write in writes]
                 wait_until(lambda: len(begun) >= len(writes) or any(map(Future.done, running)), "all writes wait")
-                stack.enter_context(open_member(root, addresses, 1, options=QUICK))
+                for number in (1,) if known else (1, 2):
+                    stack.enter_context(open_member(root, addresses, number, options=QUICK))
             return [each.exception() for each in running]
 
         yield d, errors_of
@@ -170,6 +175,72 @@ def test_a_watch_makes_up_for_its_old_snapshot(tmp_path):
         assert errors_of([lambda: d.set("started", True)]) == [None]
         assert watch.next(60).events[0].value == "new"
         d["old"] = "mine"
+
+
+FIRST_READS = {
+    "in": lambda d: "k" in d,
+    "in keys": lambda d: "k" in d.keys(),  # noqa: SIM118 -- this spelling is the case
+    "in items": lambda d: ("k", "new") in d.items(),
+    "get": lambda d: d.get("k"),
+    "get_many": lambda d: d.get_many(["k"]),
+    "versioned": lambda d: d.versioned("k"),
+    "iteration": list,
+    "len": len,
+    "scan": lambda d: d.scan(),
+    "aio": lambda d: asyncio.run(d.aio.get("k")),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("read", FIRST_READS)
+def test_the_read_that_gives_up_waiting_for_a_leader_counts(tmp_path, read):
+    """The check begins during a program's first read, and includes that read."""
+    with stale_node_without_leader(tmp_path, {"a/k": "new"}, has_read=False) as (d, errors_of):
+        assert not FIRST_READS[read](d.sub("a/"))
+        [error] = errors_of([lambda: d.set("a/k", "mine")])
+        assert isinstance(error, TransactionConflict) and d["a/k"] == "new"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("is_seeded", "seed"),
+    [
+        (lambda d: d.get("seeded"), lambda d: d.set("shop/stock", 100)),
+        (lambda d: "seeded" in d, lambda d: (d.set("seeded", True), d.sub("shop/").clear())),
+        (lambda d: 7 in d, lambda d: d.delete("shop/stock")),
+        (lambda d: len(d.sub("users/")), lambda d: d.update({"shop/stock": 100})),
+    ],
+    ids=["set", "marker first", "other type", "empty prefix"],
+)
+def test_an_empty_node_does_not_make_a_program_seed_the_dict_again(tmp_path, is_seeded, seed):
+    """After a lost disk, a program misses its marker, and sets up other keys. That is refused."""
+    data = {"seeded": True, 7: 1, "users/ann": 1, "shop/stock": 7, "other": 1}
+    with stale_node_without_leader(tmp_path, data, known=()) as (d, errors_of):
+        assert not is_seeded(d)
+        [error] = errors_of([lambda: seed(d)])
+        assert isinstance(error, TransactionConflict) and d.get_many(data) == data
+
+
+@pytest.mark.slow
+def test_an_empty_node_refuses_one_write_to_the_keys_that_were_not_read(tmp_path):
+    """The first refusal has told the program that it was misled. A write that destroys nothing is never refused."""
+    with stale_node_without_leader(tmp_path, {"seeded": True, "a": 1, "b": 1}, known=()) as (d, errors_of):
+        assert "seeded" not in d
+        assert errors_of([lambda: d.set("new", 1)]) == [None]
+        d["new"] = 2
+        with pytest.raises(TransactionConflict, match="'a'"):
+            d["a"] = 2
+        d["a"] = d["b"] = 2
+        with pytest.raises(TransactionConflict, match="'seeded'"):
+            d["seeded"] = False
+
+
+@pytest.mark.slow
+def test_an_empty_node_that_has_given_true_answers_refuses_nothing(tmp_path):
+    """If the keys that the program has read are really absent, it may overwrite any other."""
+    with stale_node_without_leader(tmp_path, {"heartbeat": 1}, known=()) as (d, errors_of):
+        assert "absent" not in d and not d.scan("nothing/")
+        assert errors_of([lambda: d.set("heartbeat", 2)]) == [None]
 
 
 def in_transaction(view):
@@ -316,7 +387,7 @@ def test_a_program_that_reads_without_end_is_taken_to_have_read_everything(monke
     memory used on a node that never gets a leader.
     """
     monkeypatch.setattr(unconfirmed_reads, "KEYS_MAX", 1)
-    reads = UnconfirmedReads(0)
+    reads = UnconfirmedReads(10)
     reads.note_key("a", None)
     assert not reads.may_have_missed(encode_key("c"))
     reads.note_key("b", None)
