@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
@@ -95,6 +96,57 @@ def test_a_slow_request_undoes_no_logout(replidict_dict: Dict, key_prefix: str, 
     client = app.test_client(use_cookies=False)
     cookie = client.get("/login").headers["Set-Cookie"]
     assert [*map(user_after, ["who", "slow", "who"])] == ["ann", "ann", "nobody"]
+
+
+def run_views_with(cache: ReplidictCache, **config: Any) -> Callable[[Callable[[], object]], Any]:
+    """Return a function that calls its argument in a request of a user who has logged in, and returns its result."""
+    app = app_with_sessions(cache, **config)
+    calls: dict[int, Any] = {}
+
+    @app.get("/<int:number>")
+    def view(number: int) -> str:
+        calls[number] = calls[number]()
+        return ""
+
+    def in_request(call: Callable[[], object]) -> Any:
+        number = len(calls)
+        calls[number] = call
+        assert client.get(f"/{number}", headers={"Cookie": cookie}).status_code == 200
+        return calls[number]
+
+    client = app.test_client(use_cookies=False)
+    calls[0] = lambda: session.update(user="ann", theme="dark", cart=[1], _flashes=[("info", "hi")])
+    cookie = client.get("/0").headers["Set-Cookie"]
+    return in_request
+
+
+@pytest.mark.parametrize("pickle", [False, True])
+def test_a_request_that_changes_nothing_undoes_no_change(replidict_dict: Dict, pickle: bool) -> None:
+    """Flask-Login's logout only removes some keys. A slower request doesn't bring them back by renewing the session."""
+    in_request = run_views_with(ReplidictCache(replidict_dict, pickle=pickle))
+    assert in_request(lambda: elsewhere(in_request, lambda: session.pop("user"))) == "ann"
+    assert in_request(lambda: ("user" in session, session["theme"])) == (False, "dark")
+
+
+@pytest.mark.parametrize("pickle", [False, True])
+def test_every_change_to_a_session_is_stored(replidict_dict: Dict, pickle: bool) -> None:
+    """That includes a change in place, one to an equal value, and a later click that assigns what it has found."""
+    in_request = run_views_with(ReplidictCache(replidict_dict, pickle=pickle))
+    in_request(lambda: session["cart"].append(2))
+    in_request(lambda: session["cart"].__setitem__(0, True))
+    assert in_request(lambda: repr(session["cart"])) == "[True, 2]"
+    in_request(lambda: (elsewhere(in_request, lambda: session.update(theme="light")), session.update(theme="dark")))
+    assert in_request(lambda: session["theme"]) == "dark"
+
+
+def test_a_request_that_changes_nothing_renews_the_session(replidict_dict: Dict) -> None:
+    """The session gets its whole lifetime again."""
+    in_request = run_views_with(ReplidictCache(replidict_dict), PERMANENT_SESSION_LIFETIME=10_000)
+    [key] = replidict_dict
+    replidict_dict.expire(key, 1000)
+    in_request(lambda: None)
+    renewed = replidict_dict.versioned(key)
+    assert renewed and renewed.ttl and renewed.ttl > 5000
 
 
 def test_only_a_save_needs_the_session_to_exist(replidict_dict: Dict) -> None:

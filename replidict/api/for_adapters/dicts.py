@@ -23,6 +23,11 @@ def fits(d: ReplicatedDict[str, Any], key: str) -> bool:
     return True
 
 
+def encoded(d: ReplicatedDict[str, Any], value: Any) -> bytes:
+    """Return the bytes that the dict would store for a value. Raises `EncodingError`. Never blocks."""
+    return d._core.codec.encode(value)
+
+
 def can_encode(d: ReplicatedDict[str, Any], value: Any) -> bool:
     """Whether the dict's codec accepts a value, however large it is. Never blocks."""
     try:
