@@ -120,7 +120,7 @@ class FrozenView(FrozenMapping):
             _, last_item = chunk[-1]
             last_position = last_item.position
             if old_items:  # some values have changed, so use their old items
-                yield [(key, old_items.get(key, item)) for key, item in chunk]  # type: ignore[misc]
+                yield [(key, old_items.get(key, item)) for key, item in chunk]  # type: ignore[misc]  # no old item is None yet
             else:
                 yield chunk
             if len(chunk) == PART:
