@@ -415,6 +415,18 @@ def test_deleted_jobs_come_back_beside_later_ones(d, now):
     assert {job.value: job.priority for job in jobs.scan()} == {"lost": 2, "later": 1}
 
 
+def test_an_undo_does_not_end_in_the_future(d, now):
+    """Such a time probably has the wrong time zone, and would also undo the good writes after the mistake."""
+    d["k"] = 1
+    past = now()
+    d["k"] = 2
+    d["good"] = 3
+    with pytest.raises(ValueError, match="in the future"):
+        d.revert(past, until=now(datetime.now(UTC) + timedelta(hours=1)))
+    assert d == {"k": 2, "good": 3}
+    assert d.revert(past, until=now(datetime.now(UTC) + timedelta(seconds=5))) == (0, 1, 1)
+
+
 def test_slips_are_refused(d, now):
     """Swapped states, a revision in place of a state, and `skip_changed` without `until` change nothing."""
     d["k"] = 1
