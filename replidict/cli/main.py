@@ -18,6 +18,10 @@ from replidict.cli.options import words_without_values
 from replidict.cli.output import errors_as_messages, prepare_streams, require_stdout
 from replidict.text import noun_for
 
+_NEVER_OVERRIDDEN = {"--archive", "--cancel", "--fence", "--key", "--prefix", "--retry", "--table"}
+"""The options whose values a user may expect to add up, so that using only the last would do a part of the work. The
+others are settings, which a script may override by repeating them."""
+
 _DEFINED_AT = {
     "serve": "serve.serve",
     "status": "cluster.status",
@@ -67,7 +71,7 @@ def _load_command(name: str) -> click.Command:
 
 
 def _explain_slips(command: click.Command) -> None:
-    """Add `_warn_of_repeats` and `_refuse_extra_arguments` to the parsing of a command."""
+    """Add `_check_repeats` and `_refuse_extra_arguments` to the parsing of a command."""
     parse = command.parse_args
     command.allow_extra_args = True
 
@@ -75,19 +79,22 @@ def _explain_slips(command: click.Command) -> None:
         words = words_without_values(command, args)
         extra_arguments = parse(ctx, args)
         if not ctx.resilient_parsing:  # which is set for shell completion
-            _warn_of_repeats(command, words)
+            _check_repeats(ctx, words)
             _refuse_extra_arguments(ctx, extra_arguments, words)
         return extra_arguments
 
     command.parse_args = parse_args  # type: ignore[method-assign]  # so that no command needs a class of its own
 
 
-def _warn_of_repeats(command: click.Command, words: list[str]) -> None:
-    """Warn of an option that takes one value, but was given several. click uses the last one."""
-    for option in command.params:
+def _check_repeats(ctx: click.Context, words: list[str]) -> None:
+    """Refuse or warn of an option that takes one value, but was given several. click uses the last one."""
+    for option in ctx.command.params:
         count = sum(word in option.opts for word in words)
         if count > 1 and isinstance(option, click.Option) and not (option.multiple or option.is_flag):
-            click.echo(f"Warning: {option.opts[-1]} is given {count} times, and only the last counts", err=True)
+            name = option.opts[-1]
+            if name in _NEVER_OVERRIDDEN:
+                raise click.UsageError(f"{name} is given {count} times, but takes one value: give only one", ctx)
+            click.echo(f"Warning: {name} is given {count} times, and only the last counts", err=True)
 
 
 def _refuse_extra_arguments(ctx: click.Context, extra_arguments: list[str], words: list[str]) -> None:

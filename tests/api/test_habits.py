@@ -14,7 +14,6 @@ import pytest
 
 from replidict import EncodingError, InUseError, ReplicatedDict, ReplidictError
 from tests.support.clusters import QUICK, cluster, wait_until
-from tests.support.wire import SECRET
 
 
 @pytest.mark.slow
@@ -94,19 +93,14 @@ def test_a_shelf(d):
         assert dict(shelf) == {"a": range(3)}
 
 
-@pytest.mark.parametrize(
-    ("secret", "call"),
-    [
-        (SECRET, lambda d: d.create_token("app", read=["cache/*"])),
-        (None, lambda d: ReplicatedDict.connect(d.status().address, copy=["cache/*"]).close()),
-    ],
-    ids=["token", "copy"],
-)
-def test_a_prefix_that_looks_like_a_pattern_gets_a_warning(tmp_path, secret, call):
-    """A prefix that ends in `*` would match no key. The warning names the caller's line, and the prefix to write."""
+def test_a_prefix_that_looks_like_a_pattern_gets_a_warning(tmp_path):
+    """A prefix that ends in `*` copies no key, so reads go through the node. The warning names the caller's line, and
+    the prefix to write."""
     warning = pytest.warns(UserWarning, match="is not a pattern: write 'cache/'")
-    with cluster(tmp_path, 1, secret=secret, options=QUICK) as (d,), warning as caught:
-        call(d)
+    with cluster(tmp_path, 1, options=QUICK) as (d,):
+        d["cache/a"] = 1
+        with warning as caught, ReplicatedDict.connect(d.status().address, copy=["cache/*"]) as connected:
+            assert connected.scan("cache/") == [("cache/a", 1)]
     assert [each.filename for each in caught] == [__file__]
 
 

@@ -90,6 +90,26 @@ def test_a_token_keeps_its_partial_prefixes(d):
     assert [(each.read, each.write) for each in d.tokens()] == [(("flag", "tenant/1"), ())]
 
 
+def test_a_star_is_no_pattern(d):
+    """`sub("cart/*").clear()` would delete nothing, and a token for it would see no carts. Keys that do have a star
+    there stay reachable."""
+    d.update({**CARTS, "cart/*tea": 3})
+    d.create_token("app", read="flags/")
+    for call in (
+        lambda: d.sub("cart/*"),
+        lambda: d.aio.sub("cart/*"),
+        lambda: d.transact(lambda t: t.sub("cart/*")),
+        lambda: d.create_token("other", read="cart/*"),
+        lambda: d.update_token("app", write="cart/*"),
+    ):
+        with pytest.raises(ValueError, match=r"'cart/\*' is not a pattern.*partial=True"):
+            call()
+    assert d.sub("cart/*", partial=True) == {"tea": 3} and not d.sub("cart/*/")
+    d.update_token("app", write="cart/*", partial=True)
+    d.update_token("app", write=["cart/*", "mail/"])
+    assert [(each.name, each.write) for each in d.tokens()] == [("app", ("cart/*", "mail/"))]
+
+
 def test_a_quota_needs_a_separator_to_begin_evicting(d):
     """One that only refuses writes needs none. Neither does one that evicts already."""
     d["cached_orders/1"] = bytes(2000)

@@ -218,6 +218,22 @@ def test_a_command_warns_once_of_a_repeated_option(tmp_path):
     assert "--limit is given 2 times" in warning
 
 
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("revert", "data", "--at", "1", "--prefix", "a/", "--prefix=b/"),
+        ("jobs", "jobs/", "--cancel", "1", "--cancel", "2"),
+        ("jobs", "jobs/", "--retry", "1", "--retry", "2"),
+        ("set", "k", "v", "--fence", "a:1", "--fence", "b:1"),
+    ],
+    ids=" ".join,
+)
+def test_a_command_does_not_do_half_of_what_it_was_told(tmp_path, words):
+    """If a repeated option says what to work on, the user means all of its values, so the last must not win."""
+    done = run(f"replidict://{tmp_path}", *words)
+    assert done.exit_code == 2 and "is given 2 times, but takes one value" in done.stderr
+
+
 @pytest.mark.parametrize("form", ["redis://:{}@localhost/0", "replidct:///d?secret={}", "replidict:d?secret={}"])
 def test_an_error_does_not_repeat_the_credentials_in_a_url(form):
     """An error about a URL doesn't contain the URL's password or secret, because it may end up in a log."""

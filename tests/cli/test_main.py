@@ -174,7 +174,7 @@ def test_an_error_from_the_node_names_the_flags(tmp_path: Path, line: str, secre
 
 @pytest.mark.parametrize(
     "line",
-    ["keys", "export", "usage", "jobs", "delete --prefix", "token create t --read", "watch --prefix"],
+    ["keys", "export", "usage", "jobs", "delete --prefix", "watch --prefix"],
 )
 def test_the_hint_at_a_prefix_is_quoted_for_the_shell(tmp_path: Path, monkeypatch, line: str) -> None:
     """Otherwise, a pasted hint would name other keys."""

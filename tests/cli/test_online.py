@@ -188,9 +188,12 @@ def test_increment_takes_arguments_with_a_dash(nodes: list[Dict]) -> None:
 
 
 def test_deleting_a_star_gets_advice_that_works(nodes: list[Dict]) -> None:
-    """The hint doesn't advise `--prefix ''`, which `delete` refuses."""
-    assert "give --prefix a/" in run(nodes[0], "delete", "--prefix", "a/*").stderr
-    assert "call clear()" in run(nodes[0], "delete", "--prefix", "*").stderr
+    """A star would delete nothing, so it is refused. The error doesn't advise `--prefix ''`, which is refused, too."""
+    for prefix, advice in (("a/*", "give --prefix a/"), ("*", "call clear()")):
+        refused = run(nodes[0], "delete", "--prefix", prefix)
+        assert refused.exit_code == 2 and advice in refused.stderr
+    nodes[0]["stars/*"] = 1
+    assert run(nodes[0], "delete", "--prefix", "stars/*", "--partial").stdout == "1 key removed\n"
 
 
 def test_increment(nodes: list[Dict]) -> None:

@@ -37,3 +37,15 @@ def test_a_prefix_without_a_separator_needs_partial(tmp_path, monkeypatch, line)
         assert state() == before
         stdout_of(node, *line.split(), "--partial")
         assert state() != before
+
+
+@pytest.mark.parametrize("line", ["revert n0 --at 1 --prefix", "token create new --read", "token update app --write"])
+def test_a_prefix_with_a_star_needs_partial(tmp_path, monkeypatch, line):
+    """It is no pattern, so the command would revert or grant nothing."""
+    monkeypatch.chdir(tmp_path)
+    with cluster(tmp_path, 1) as [node]:
+        node["tenant/9/plan"] = "free"
+        node.create_token("app", read="flags/")
+        refused = run(node, *line.split(), "tenant/*")
+        assert refused.exit_code == 2 and "leave out the *" in refused.stderr and "is --partial" in refused.stderr
+        stdout_of(node, *line.split(), "tenant/*", "--partial")
