@@ -83,7 +83,8 @@ class Scheduler(beat.Scheduler):
     """A scheduler for Celery beat that runs on several machines: `celery beat -S replidict.contrib.celery:Scheduler`.
 
     One beat sends the tasks, and the times of the last runs are replicated. Each run is sent at most once. A run is
-    lost if the sender crashes in the moment between recording it and handing it to the broker.
+    lost if the sender crashes in the moment between recording it and handing it to the broker. Runs that a clock far
+    ahead has recorded are sent again. After a switch from another scheduler, every interval starts over once.
 
     If an entry's interval changes, the new one begins at the last run. After a change of its crontab, solar schedule or
     `timezone`, it waits for its next time. The first interval of a new or renamed entry begins when the sender was
