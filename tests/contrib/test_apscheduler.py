@@ -596,6 +596,43 @@ def test_runs_that_an_outage_has_delayed_may_wait_for_a_thread(clocked):
     assert grace_times(store, clock) == {"delayed": None, "on time": 1}
 
 
+@pytest.mark.parametrize("wake_up", ["get_next_run_time", "_wake"])
+def test_a_run_that_the_scheduler_has_overslept_gets_no_extra_time(clocked, wake_up):
+    """A blocked event loop or a suspended process is no outage, so its runs are missed, as with any store."""
+    store, clock = clocked
+    store.add_job(job("it", next_run_time=NOW + SECOND, misfire_grace_time=1))
+    getattr(store, wake_up)()
+    clock.now += 4 * SECOND
+    assert grace_times(store, clock) == {"it": 1}
+
+
+@pytest.mark.parametrize("cause", ["slow call", "failed fetch", "election", "late arrival"])
+def test_a_run_that_the_cluster_has_delayed_is_not_overslept(replidict_dict, clocked, monkeypatch, cause):
+    """The scheduler was told when to wake up, but had to wait, or learned of the job only after it was due."""
+    store, clock = clocked
+    it = job("it", next_run_time=NOW + SECOND, misfire_grace_time=1)
+    store.add_job(job("other", next_run_time=NOW + HOUR))
+    if cause != "late arrival":
+        store.add_job(it)
+    store.get_next_run_time()
+
+    def time_out():
+        clock.now += (4 if cause == "slow call" else 0) * SECOND
+        raise TimeoutError
+
+    if cause in ("slow call", "failed fetch"):
+        with monkeypatch.context() as outage, pytest.raises(TimeoutError):
+            outage.setattr(store, "_stored_jobs", time_out)
+            store.get_all_jobs() if cause == "slow call" else store.get_due_jobs(NOW)
+    elif cause == "late arrival":
+        ReplidictJobStore(replidict_dict).add_job(it)
+    clock.now = NOW + 4 * SECOND
+    if cause == "election":
+        store._elected_at = clock.time()
+    store._wake()
+    assert grace_times(store, clock) == {"it": None}
+
+
 def test_a_delayed_run_survives_being_added_again(clocked):
     """A worker that restarts during a takeover replaces its jobs. One that is still waiting has not come too late."""
     store, clock = clocked
