@@ -213,6 +213,47 @@ def test_revoking_a_sub_dicts_token_without_its_prefix_is_refused(d):
     assert d.revoke_token("a/ci") and not d.revoke_token("ci")
 
 
+@pytest.mark.parametrize(
+    ("creator", "rights", "caller"),
+    [
+        ("a/", ["a/", "flags/"], ""),
+        ("a-", ["a-", "flags/"], ""),
+        ("a-", [], ""),
+        ("a/", ["flags/"], ""),
+        ("a/b/", ["a/b/", "flags/"], "a/"),
+        ("a/", ["a/b/"], "a/b/"),
+        ("a/", ["a/"], "a/b/"),
+    ],
+)
+def test_a_token_from_above_or_below_is_not_reported_as_absent(d, creator, rights, caller):
+    """That holds whatever its rights have become. A sibling of its sub-dict still doesn't see it."""
+    d.sub(creator).create_token("ci")
+    d.update_token(f"{creator}ci", read=rights)
+    with pytest.raises(ValueError, match=f"write '{creator}ci'"):
+        (d.sub(caller) if caller else d).revoke_token("ci")
+    assert not d.sub("other/").revoke_token("ci") and not d.sub("flags/x/").revoke_token("ci")
+    assert len(d.tokens()) == 1
+
+
+def test_a_name_that_only_ends_like_another_is_absent(d):
+    """Nothing suggests that a sub-dict has created these tokens."""
+    d.create_token("shop-ci", write="shop/")
+    d.create_token("pci")
+    assert not d.revoke_token("ci")
+
+
+@pytest.mark.parametrize("rights", [["a/", "flags/"], []])
+def test_a_widened_token_without_a_prefix_keeps_its_name_taken(d, rights):
+    """The sub-dict may have created it below level 8. Revoking a second one of that name would leave it valid."""
+    tenant = d.sub("a/")
+    d.create_token("ci", read=rights)
+    with pytest.raises(ValueError, match="already a token named 'ci'"):
+        tenant.create_token("ci", write="")
+    tenant.create_token("a/ci", write="")
+    with pytest.raises(ValueError, match="the tokens 'a/ci' and 'ci'"):
+        tenant.revoke_token("ci")
+
+
 def test_a_name_that_two_tokens_of_a_sub_dict_have_is_refused(d):
     """The whole dict may have given a sub-dict a token with the name of one of its own. Neither is changed by guess."""
     tenant = d.sub("a/")
