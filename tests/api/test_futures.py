@@ -195,6 +195,40 @@ def test_close_leaves_a_failure_to_the_program_that_knows_of_it(tmp_path: Path) 
     assert isinstance(kept.exception(), DictFull)
 
 
+def load_too_much(d: Dict) -> None:
+    """Run the manual's loop, which ends at the first of several failures, and handle that one."""
+    futures = [submit_too_much(d) for _ in range(5)]
+    with pytest.raises(DictFull):
+        for future in futures:
+            future.result()
+
+
+def test_a_loop_over_results_may_end_at_the_first_failure(tmp_path: Path) -> None:
+    """The program knows that its batch has failed, so `close` doesn't raise for the rest of it."""
+    with ReplicatedDict[Any, Any](tmp_path, options=QUICK) as d:
+        load_too_much(d)
+        load_too_much(d)
+        gc.collect()
+
+
+@pytest.mark.parametrize("unheard", ["earlier", "later", "other thread"])
+def test_a_handled_failure_covers_only_the_rest_of_its_batch(tmp_path: Path, unheard: str) -> None:
+    """`close` still raises for a write from before it, from after it was handled, or from another thread."""
+    d = ReplicatedDict[Any, Any](tmp_path, options=QUICK)
+    futures = [submit_too_much(d)] if unheard == "earlier" else []
+    handled = submit_too_much(d)
+    if unheard == "other thread":
+        with ThreadPoolExecutor(1) as thread:
+            futures.append(thread.submit(submit_too_much, d).result())
+    assert handled.exception()
+    if unheard == "later":
+        futures.append(submit_too_much(d))
+        assert handled.exception()
+    futures.clear()
+    with pytest.raises(ReplidictError, match="nobody has examined"):
+        d.close()
+
+
 def fail_in_block(d: Dict, error: BaseException) -> None:
     with d:
         raise error
