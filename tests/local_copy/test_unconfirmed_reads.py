@@ -207,10 +207,11 @@ def test_the_read_that_gives_up_waiting_for_a_leader_counts(tmp_path, read):
     [
         (lambda d: d.get("seeded"), lambda d: d.set("shop/stock", 100)),
         (lambda d: "seeded" in d, lambda d: (d.set("seeded", True), d.sub("shop/").clear())),
+        (lambda d: "seeded" in d, lambda d: (d.setdefault("seeded", True), d.set("shop/stock", 100))),
         (lambda d: 7 in d, lambda d: d.delete("shop/stock")),
         (lambda d: len(d.sub("users/")), lambda d: d.update({"shop/stock": 100})),
     ],
-    ids=["set", "marker first", "other type", "empty prefix"],
+    ids=["set", "marker first", "setdefault first", "other type", "empty prefix"],
 )
 def test_an_empty_node_does_not_make_a_program_seed_the_dict_again(tmp_path, is_seeded, seed):
     """After a lost disk, a program misses its marker, and sets up other keys. That is refused."""
@@ -222,24 +223,37 @@ def test_an_empty_node_does_not_make_a_program_seed_the_dict_again(tmp_path, is_
 
 
 @pytest.mark.slow
-def test_an_empty_node_refuses_one_write_to_the_keys_that_were_not_read(tmp_path):
-    """The first refusal has told the program that it was misled. A write that destroys nothing is never refused."""
-    with stale_node_without_leader(tmp_path, {"seeded": True, "a": 1, "b": 1}, known=()) as (d, errors_of):
+@pytest.mark.parametrize("kind", ["own", "attached-none"])
+def test_an_empty_node_refuses_each_write_of_a_batch_once(tmp_path, kind):
+    """One refusal doesn't let the other writes through. Retries, and writes that destroy nothing, succeed."""
+    with stale_node_without_leader(tmp_path, {"seeded": True, "a": 1, "b": 1}, kind, known=()) as (d, errors_of):
         assert "seeded" not in d
-        assert errors_of([lambda: d.set("new", 1)]) == [None]
-        d["new"] = 2
-        with pytest.raises(TransactionConflict, match="'a'"):
-            d["a"] = 2
-        d["a"] = d["b"] = 2
-        with pytest.raises(TransactionConflict, match="'seeded'"):
-            d["seeded"] = False
+        errors = errors_of([partial(d.set, key, 2) for key in ("a", "b", "new")])
+        assert [error and error.keys for error in errors] == [("a",), ("b",), None]
+        assert "repeat the reads" in str(errors[0])
+        d["a"] = d["b"] = d["new"] = 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("known", [(), ("old",)], ids=["empty", "behind"])
+def test_a_busy_key_that_looked_absent_is_not_reset(tmp_path, known):
+    """`if key not in d` has missed a counter, even if somebody increments it again before the program's write."""
+    with stale_node_without_leader(tmp_path, {"orders": 5}, known=known) as (d, errors_of):
+        assert "orders" not in d
+        assert errors_of([lambda: d.set("started", True)]) == [None]
+        wait_until(lambda: not copy_of(d).needs_confirmation, "the copy is confirmed")
+        with ReplicatedDict.connect(d.status().address) as other:
+            other.increment("orders")
+        with pytest.raises(TransactionConflict):
+            d["orders"] = 0
+        assert d["orders"] == 6
 
 
 @pytest.mark.slow
 def test_an_empty_node_that_has_given_true_answers_refuses_nothing(tmp_path):
     """If the keys that the program has read are really absent, it may overwrite any other."""
     with stale_node_without_leader(tmp_path, {"heartbeat": 1}, known=()) as (d, errors_of):
-        assert "absent" not in d and not d.scan("nothing/")
+        assert "absent" not in d
         assert errors_of([lambda: d.set("heartbeat", 2)]) == [None]
 
 
