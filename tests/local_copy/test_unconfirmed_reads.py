@@ -237,16 +237,19 @@ def test_an_empty_node_refuses_each_write_of_a_batch_once(tmp_path, kind):
 @pytest.mark.slow
 @pytest.mark.parametrize("known", [(), ("old",)], ids=["empty", "behind"])
 def test_a_busy_key_that_looked_absent_is_not_reset(tmp_path, known):
-    """`if key not in d` has missed a counter, even if somebody increments it again before the program's write."""
+    """`if key not in d` has missed a counter, even if somebody increments it again before the program's write. A key
+    that was really absent has not been missed."""
     with stale_node_without_leader(tmp_path, {"orders": 5}, known=known) as (d, errors_of):
-        assert "orders" not in d
+        assert "orders" not in d and "new" not in d
         assert errors_of([lambda: d.set("started", True)]) == [None]
         wait_until(lambda: not copy_of(d).needs_confirmation, "the copy is confirmed")
         with ReplicatedDict.connect(d.status().address) as other:
             other.increment("orders")
+            other.increment("new")
         with pytest.raises(TransactionConflict):
             d["orders"] = 0
         assert d["orders"] == 6
+        d["new"] = 0
 
 
 @pytest.mark.slow
@@ -414,7 +417,7 @@ def test_the_record_stops_growing_once_the_copy_is_up_to_date(monkeypatch):
     monkeypatch.setattr(unconfirmed_reads, "KEYS_MAX", 5)
     reads = UnconfirmedReads(10)
     reads.note_prefix("", 10)
-    reads.catch_up(20)
+    reads.catch_up(20, 0)
     for number in range(100):
         reads.update_key(f"written/{number}")
         reads.note_key(f"read/{number}", 21 + number)
