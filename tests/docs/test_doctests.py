@@ -26,7 +26,7 @@ import replidict
 from examples.demo import free_addresses
 from replidict import ReplicatedDict, aio
 from replidict.aio import async_dict, leadership, leases, locks, queues, watch
-from tests.compat import old_release
+from tests.docs.upgrade_steps import upgraded_examples
 from tests.support.pages import LOOPBACK
 
 CLASSES = {name: each for name in replidict.__all__ if isinstance(each := getattr(replidict, name), type)}
@@ -239,10 +239,10 @@ def run_example_with_await(example: doctest.DocTest) -> None:
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("folder", "run"), [("api", run_example), ("aio", run_example_with_await)])
 def test_the_examples_of_the_previous_release_still_run(folder, run, tmp_path_factory, monkeypatch) -> None:
-    """The docstring examples of the previous release still work, because people have copied them into
-    their programs.
+    """The docstring examples of the previous release work after the changelog's steps, because people have copied
+    them into their programs.
     """
-    found = examples(old_release.sources(old_release.PREVIOUS), f"replidict/{folder}/*.py")
+    found = examples(upgraded_examples(tmp_path_factory.mktemp("release")), f"replidict/{folder}/*.py")
     assert len(found) > 7
     for example in found:
         monkeypatch.chdir(tmp_path_factory.mktemp(example.name))

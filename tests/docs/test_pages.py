@@ -12,7 +12,6 @@ import subprocess
 import sys
 from contextlib import ExitStack, redirect_stdout
 from dataclasses import fields
-from itertools import filterfalse
 from pathlib import Path
 from typing import Any
 
@@ -22,9 +21,9 @@ import replidict
 from examples.demo import free_addresses
 from replidict import Options
 from replidict.contrib.opened import close_all
-from tests.compat import old_release
+from tests.docs.upgrade_steps import upgraded_examples
 from tests.support.clusters import wait_until
-from tests.support.pages import BLOCK, python_blocks
+from tests.support.pages import python_blocks
 
 pytestmark = pytest.mark.slow
 
@@ -50,15 +49,7 @@ def programs(text: str) -> list[str]:
     return re.findall(r"^```py\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
 
 
-def is_repeated(page: Path) -> bool:
-    """Whether a page is an earlier release's, and has the same Python blocks and output as the current one."""
-    current = ROOT / page.relative_to(TREE)
-    if current == page or not current.exists():
-        return False
-    return BLOCK.findall(page.read_text()) == BLOCK.findall(current.read_text())
-
-
-@pytest.mark.parametrize("page", [*filterfalse(is_repeated, PAGES)], ids=lambda page: str(page.relative_to(TREE)))
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(TREE)))
 def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The Python blocks of a page run in order, their assertions hold, and they print what the page shows."""
     monkeypatch.chdir(tmp_path)
@@ -73,11 +64,11 @@ def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.Monke
 
 
 @pytest.mark.exhaustive
-def test_the_pages_of_the_previous_release_still_run() -> None:
-    """The examples in the previous release's pages still work, because people have copied them into their programs.
-    They run in a process of their own, because Django can be configured only once.
+def test_the_pages_of_the_previous_release_still_run(tmp_path: Path) -> None:
+    """The examples in the previous release's pages work after the changelog's steps, because people have copied them
+    into their programs. They run in a process of their own, because Django can be configured only once.
     """
-    environment = os.environ | {"REPLIDICT_PAGES_OF": str(old_release.sources(old_release.PREVIOUS))}
+    environment = os.environ | {"REPLIDICT_PAGES_OF": str(upgraded_examples(tmp_path))}
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", f"{__file__}::test_python_blocks_run"]
     # One example shuts APScheduler down right after a one-off job. With any store, that can crash APScheduler's thread.
     command += ["-W", "ignore:Exception in thread APScheduler"]
