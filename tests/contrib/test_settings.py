@@ -138,6 +138,7 @@ WRONG_URLS = {
     "in a value": (f"{MEMBER}?zone=a", "zone"),
     "no & before the members": ("replidict:data?zone=ajoin=127.0.0.1:7401", "join would be a part"),
     "no & before the archive": ("replidict:data?timeout=5archive=memory://u:HIDDEN@a", "archive would be a part"),
+    "no & before the token": ("replidict:data?archive=memory://a?token=rdt_HIDDEN", "token would be a part"),
     "no & before the secret": ("replidict:data?timeout=5secret=HIDDEN", "secret would be a part"),
 }
 
