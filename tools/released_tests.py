@@ -2,8 +2,8 @@
 
     python -m tools.released_tests 0.8.0 [PATH ...]
 
-The tests' imports are mapped to the present modules. A test that fails runs again with warnings allowed. The command
-fails if it still fails, unless `released_tests.toml` explains that.
+The tests' imports are mapped to the present modules, and the adaptations in `released_tests.toml` are applied. A test
+that fails runs again with warnings allowed. The command fails if it still fails, unless that file explains why.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import importlib
 import importlib.util
 import io
 import json
+import os
 import re
 import subprocess
 import sys
@@ -22,6 +23,7 @@ import tempfile
 import tomllib
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 from tests.compat.old_release import COMMITS, ROOT
 from tests.support.tar_files import extract
@@ -120,9 +122,24 @@ def mapped(source: str, moved: dict[str, str], added: set[str]) -> str:
     return "\n".join(lines)
 
 
+def entries(table: str, release: str) -> list[dict[str, Any]]:
+    return [entry for entry in tomllib.loads(EXPLAINED.read_text()).get(table, []) if release in entry["releases"]]
+
+
+def adapt(release: str, tree: Path) -> None:
+    """Make the replacements that let tests get past a listed break or a renamed internal to their own subject."""
+    for entry in entries("adaptation", release):
+        for file in entry["files"]:
+            source, count = re.subn(entry["old"], entry["new"], (tree / file).read_text())
+            if not count:
+                raise SystemExit(f"{file} has no {entry['old']!r}: correct that adaptation in {EXPLAINED.name}")
+            (tree / file).write_text(source)
+
+
 def unpack(release: str, tree: Path) -> None:
     with tarfile.open(fileobj=io.BytesIO(git("archive", COMMITS[release], *PARTS))) as tar:
         extract(tar, tree)
+    adapt(release, tree)
     moved = moved_modules(COMMITS[release])
     added = added_modules(COMMITS[release])
     for path in (tree / "tests").rglob("*.py"):
@@ -143,7 +160,8 @@ def failures(tree: Path, *arguments: str) -> set[str]:
     """Run pytest, and return the ids of the tests that have failed."""
     command = [sys.executable, "-m", "pytest", "-m", f"not {costliest_tier(tree)}", "--continue-on-collection-errors"]
     command += ["--tb=short", "--numprocesses=3", "--dist=loadfile", *arguments]
-    status = subprocess.run(command, cwd=tree, check=False).returncode
+    environment = os.environ | {"PYTHONPATH": str(tree)}  # child processes must import the release's helpers, too
+    status = subprocess.run(command, cwd=tree, env=environment, check=False).returncode
     if status not in (0, 1):
         raise SystemExit(f"pytest could not run the tests, and exited with {status}")
     return set(json.loads((tree / ".pytest_cache/v/cache/lastfailed").read_text())) if status else set()
@@ -156,8 +174,7 @@ def matches(test: str, pattern: str) -> bool:
 
 
 def is_explained(test: str, release: str) -> bool:
-    entries = tomllib.loads(EXPLAINED.read_text())["failure"]
-    patterns = [pattern for entry in entries if release in entry["releases"] for pattern in entry["tests"]]
+    patterns = [pattern for entry in entries("failure", release) for pattern in entry["tests"]]
     return any(matches(test, pattern) for pattern in patterns)
 
 
