@@ -110,8 +110,9 @@ def with_split_modules(source: str, added: set[str]) -> str:
 
 def mapped(source: str, moved: dict[str, str], added: set[str]) -> str:
     """Return the source with the present names of internal modules, in imports and in strings."""
-    names = "|".join(map(re.escape, sorted(moved, key=len, reverse=True)))
-    source = re.sub(rf"\b({names})\b", lambda name: moved.get(name[0], ""), source)
+    present = {module: module for module in added} | moved  # an adaptation may name a module that is new
+    names = "|".join(map(re.escape, sorted(present, key=len, reverse=True)))
+    source = re.sub(rf"\b({names})\b", lambda name: present.get(name[0], ""), source)
     source = with_split_modules(source, added)
     lines = source.split("\n")
     for node in ast.walk(ast.parse(source)):
