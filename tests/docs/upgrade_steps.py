@@ -21,7 +21,7 @@ class Step(NamedTuple):
 STEPS = {
     "1.3.3": [
         Step(
-            "Flask-Caching with `CACHE_TYPE",
+            "Flask-Caching needs `CACHE_TYPE",
             "docs/guides/cachelib.md",
             '"replidict.contrib.cachelib.ReplidictCache"',
             '"replidict.contrib.flask_caching.ReplidictCache"',
@@ -32,10 +32,10 @@ STEPS = {
             "  # c never starts\n",
             '\nwith ReplicatedDict("data/n3", address=c, peers=[a, b]) as d3:\n    d3.wait_ready()\n',
         ),
-        Step("one counter numbers the jobs of all queues", "docs/guides/queues.md", "\n1 dog.jpg", "\n2 dog.jpg"),
-        Step("one counter numbers the jobs of all queues", "docs/guides/queues.md", "\n1 1\n", "\n4 4\n"),
-        Step("a stream's numbers go on after `destroy`", "replidict/api/streams.py", "(1, None, 1)", "(1, None, 2)"),
-        Step("`destroy` doesn't reset it", "replidict/api/queues.py", "(1, None, 1)", "(1, None, 2)"),
+        Step("One counter numbers the jobs of all queues", "docs/guides/queues.md", "\n1 dog.jpg", "\n2 dog.jpg"),
+        Step("One counter numbers the jobs of all queues", "docs/guides/queues.md", "\n1 1\n", "\n4 4\n"),
+        Step("A stream's numbers go on after `destroy`", "replidict/api/streams.py", "(1, None, 1)", "(1, None, 2)"),
+        Step("need not begin at 1", "replidict/api/queues.py", "(1, None, 1)", "(1, None, 2)"),
     ],
 }
 
