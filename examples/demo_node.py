@@ -70,7 +70,7 @@ def update(d: Dict, entries: dict[str, Any]) -> None:
         try:
             d.update(entries)
             return
-        except (NotCommitted, OutcomeUnknown):
+        except NotCommitted, OutcomeUnknown:
             if not attempts_left:
                 raise
 

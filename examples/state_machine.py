@@ -61,7 +61,7 @@ class Replica:
             if number > self._applied:
                 try:
                     self._results[name] = (self._machine.apply(command), None)
-                except (MemoryError, OSError):
+                except MemoryError, OSError:
                     raise  # the other replicas may have succeeded, so this one must try again
                 except Exception as error:  # noqa: BLE001 -- only the command's caller is told, and the log goes on
                     self._results[name] = (None, repr(error))

@@ -24,9 +24,9 @@ def take_block(d: Dict, name: str, size: int) -> range:
     while True:
         try:
             end = int(d.increment(name, size))
-        except (AccessDenied, DictFull, DiskFull, RemovedError):
+        except AccessDenied, DictFull, DiskFull, RemovedError:
             raise  # these are `NotCommitted`, too, but a retry doesn't help
-        except (NotCommitted, OutcomeUnknown):
+        except NotCommitted, OutcomeUnknown:
             time.sleep(0.5)  # then take another block; if this one was taken after all, its numbers are never used
         else:
             return range(end - size, end)

@@ -52,8 +52,6 @@ def _is_valid_host(host: str) -> bool:
 
 def _one_spelling(host: str) -> str:
     ip = parse_ip(host)
-    if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None:
-        return f"::ffff:{ip.ipv4_mapped}"  # as Python 3.13 writes it; earlier releases use hexadecimal
     return (host if ip is None else str(ip)).lower().removesuffix(".")
 
 
@@ -104,7 +102,7 @@ def _is_unspecified(host: str) -> bool:
         return ip.is_unspecified
     try:
         return socket.inet_aton(unicodedata.normalize("NFKC", host)) == bytes(4)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
 
 

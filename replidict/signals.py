@@ -13,9 +13,7 @@ from contextlib import suppress
 from itertools import pairwise
 from traceback import walk_tb
 from types import FrameType
-from typing import Any, Final
-
-from typing_extensions import override
+from typing import Any, Final, override
 
 
 def from_signal(error: BaseException | None) -> BaseException | None:

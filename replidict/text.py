@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import reprlib
-from typing import Any, Final
-
-from typing_extensions import override
+from typing import Any, Final, override
 
 MAX_INT_BITS: Final = 2000
 """Ints with more bits than this are not converted to text. Python's limit for such conversions can be set as low as 640

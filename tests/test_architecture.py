@@ -90,7 +90,7 @@ PURE = {"errors", "runtime.crc", "runtime.gil", "runtime.long_work", "signals", 
 COMPUTES = {
     "__future__", "abc", "array", "bisect", "builtins", "collections", "copy", "dataclasses", "datetime", "decimal",
     "enum", "functools", "hashlib", "heapq", "itertools", "json", "math", "msgspec", "numbers", "operator", "re",
-    "struct", "sys", "traceback", "typing", "typing_extensions", "uuid", "zlib", "zoneinfo", "sortedcontainers",
+    "struct", "sys", "traceback", "typing", "uuid", "zlib", "zoneinfo", "sortedcontainers",
     "zlib_ng", "_datetime", "types",
 }  # fmt: skip
 """... and from the standard library and other packages."""

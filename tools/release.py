@@ -33,21 +33,20 @@ from tools.container_context import in_context
 BIN = Path(sys.executable).parent
 DIST = ROOT / "dist"
 
-SETS = [("3.11", "lowest-direct"), *((f"3.{minor}", "highest") for minor in range(12, 16)), ("3.14t", "highest")]
+SETS = [("3.15", "lowest-direct"), ("3.15", "highest"), ("3.15t", "highest")]
 """The versions of Python to test, and which versions of the dependencies to install, in `uv`'s words. "t" is the build
 without the GIL."""
 
 SYSTEM_PYTHON = "/usr/bin/python3"
-"""A distribution keeps an early patch release for years, with bugs that the newest one lacks. Debian 12 has 3.11.2."""
+"""A distribution keeps an early patch release for years, with bugs that the newest one lacks."""
 
 SUITE = [
     "tests/aio/test_async_dict.py",
     "tests/node/test_cluster.py::test_restart_of_all",
     "tests/http/test_serve.py::test_the_exercise",
     "tests/messages/test_messages.py",
-    "tests/cli/test_patterns.py",
 ]
-"""Single nodes, clusters, coroutines, HTTP served by the command, messages that a node must refuse, and parsers."""
+"""Single nodes, clusters, coroutines, HTTP served by the command, and messages that a node must refuse."""
 
 ADAPTERS = [
     "tests/contrib/test_promises.py",
@@ -120,12 +119,12 @@ def check_metadata(metadata: Message) -> None:
     version: dict[str, str] = {}
     exec((ROOT / "replidict" / "version.py").read_text(), version)
     assert (metadata["Name"], metadata["Version"]) == ("replidict", version["__version__"])
-    assert (metadata["License-Expression"], metadata["Requires-Python"]) == ("MIT", ">=3.11")
+    assert (metadata["License-Expression"], metadata["Requires-Python"]) == ("MIT", ">=3.15")
     assert metadata["Description-Content-Type"] == "text/markdown"
     classifiers = metadata.get_all("Classifier", [])
-    assert [f"Programming Language :: Python :: {each}" for each, _ in SETS if not each.endswith("t")] == [
+    assert {f"Programming Language :: Python :: {each}" for each, _ in SETS if not each.endswith("t")} == {
         each for each in classifiers if "Python :: 3." in each
-    ]
+    }
     needed = [each for each in metadata.get_all("Requires-Dist", []) if "extra ==" not in each]
     assert all(any(bound in each for bound in (">=", "==")) for each in needed), needed
 
@@ -190,7 +189,7 @@ def uv(*arguments: str | Path) -> None:
 
 def find_system_python() -> Path | None:
     """Find the system's own Python, unless it is too old."""
-    asked = [SYSTEM_PYTHON, "-c", "import sys; sys.exit(sys.version_info < (3, 11))"]
+    asked = [SYSTEM_PYTHON, "-c", "import sys; sys.exit(sys.version_info < (3, 15))"]
     is_supported = os.path.exists(SYSTEM_PYTHON) and subprocess.run(asked, check=False).returncode == 0
     return Path(SYSTEM_PYTHON) if is_supported else None
 

@@ -26,7 +26,6 @@ from pathlib import Path
 from typing import Any
 
 from tests.compat.old_release import COMMITS, ROOT
-from tests.support.tar_files import extract
 
 PARTS = ["tests", "docs", "examples", "stubs", "README.md", "pyproject.toml"]
 PUBLIC = [
@@ -139,7 +138,7 @@ def adapt(release: str, tree: Path) -> None:
 
 def unpack(release: str, tree: Path) -> None:
     with tarfile.open(fileobj=io.BytesIO(git("archive", COMMITS[release], *PARTS))) as tar:
-        extract(tar, tree)
+        tar.extractall(tree)
     adapt(release, tree)
     moved = moved_modules(COMMITS[release])
     added = added_modules(COMMITS[release])

@@ -17,9 +17,8 @@ from functools import partial
 from itertools import starmap
 from pathlib import Path
 from statistics import median
+from typing import override
 from unittest import mock
-
-from typing_extensions import override
 
 from replidict import Options
 from replidict.fsm import commands as cmd

@@ -19,10 +19,10 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {system: ubuntu-24.04, python: "3.11", command: .ci/run}
+          - {system: ubuntu-24.04, python: "3.15", command: .ci/run}
           - {system: ubuntu-24.04, python: "3.x", command: make test}  # the newest release
-          - {system: ubuntu-24.04-arm, python: "3.11", command: make test}
-          - {system: macos-15, python: "3.11", command: make demo bench test lint}
+          - {system: ubuntu-24.04-arm, python: "3.15", command: make test}
+          - {system: macos-15, python: "3.15", command: make demo bench test lint}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -47,7 +47,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
           cache: pip
           cache-dependency-path: constraints.txt
       - run: sudo apt-get update && sudo apt-get install -y fuse3 postgresql prometheus redis-server
@@ -68,7 +68,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
           cache: pip
           cache-dependency-path: constraints.txt
       - run: python -m pip install --constraint constraints.txt pip

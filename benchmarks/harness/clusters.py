@@ -9,9 +9,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from benchmarks.support.processes import Child, Program, cpu_seconds, kill_process, wait_until
 from benchmarks.systems import etcd, hashicorp, pysyncobj

@@ -29,7 +29,7 @@ def processor() -> str:
 def memory_gib() -> float | None:
     try:
         return round(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 1024**3, 1)
-    except (OSError, ValueError, AttributeError):  # Windows has no `sysconf`
+    except OSError, ValueError, AttributeError:  # Windows has no `sysconf`
         return None
 
 

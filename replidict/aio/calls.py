@@ -12,9 +12,7 @@ from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Self, TypeVar
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, Any, Self, TypeVar, override
 
 from replidict.local_copy.waiting import Returned
 from replidict.runtime.cancellation import Cancellation

@@ -1,7 +1,7 @@
 """Stops a `sys.exit` in a job handler's subtask from ending the event loop.
 
 asyncio passes a task's `SystemExit` to whoever runs the loop, so the worker can't catch it. Handlers also create tasks
-implicitly, in `gather` and, before Python 3.12, in `wait_for`. Only a task factory can wrap all of those.
+implicitly, as in `gather`. Only a task factory can wrap all of those.
 """
 
 from __future__ import annotations

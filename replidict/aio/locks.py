@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-
-from typing_extensions import override
+from typing import override
 
 from replidict.aio.waiting import Driver
 from replidict.api.locks import BaseLock, Held
@@ -42,8 +41,8 @@ class Lock(BaseLock):
         creator = None if self._creator is None else self._creator()
         if task is None or creator is None or creator.get_loop() is not task.get_loop():
             return caller_lifetime()
-        # `gather`, and `wait_for` before Python 3.12, give `acquire` a task of its own, which ends with the call. In
-        # that case, use the task that has created this object.
+        # `gather` gives `acquire` a task of its own, which ends with the call. In that case, use the task that has
+        # created this object.
         only_acquires = getattr(task.get_coro(), "cr_code", None) is Lock.acquire.__code__
         return lifetime_of(creator if only_acquires else task)
 

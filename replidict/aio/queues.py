@@ -6,9 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import datetime
 from functools import partial
-from typing import Any, Generic, Protocol, Self, overload
-
-from typing_extensions import override
+from typing import Any, Generic, Protocol, Self, overload, override
 
 from replidict.aio.calls import Taking
 from replidict.aio.schedules import Schedule

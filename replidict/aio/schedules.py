@@ -63,7 +63,7 @@ class Schedule(BaseSchedule, AsyncClosing):
         try:
             value = self._make_value(due)
             return self._encode(await value if isawaitable(value) else value)
-        except (asyncio.CancelledError, GeneratorExit):
+        except asyncio.CancelledError, GeneratorExit:
             raise
         except BaseException as error:  # catch even `SystemExit`, or asyncio would end the event loop
             if is_from_signal(error):

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Hashable
-from typing import Any, Self
-
-from typing_extensions import override
+from typing import Any, Self, override
 
 from replidict.aio.waiting import Driver, TaskWaiter
 from replidict.api.core import K, V

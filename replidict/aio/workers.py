@@ -6,9 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from inspect import isawaitable
-from typing import Any, Self
-
-from typing_extensions import override
+from typing import Any, Self, override
 
 from replidict.aio.calls import ended, must_end
 from replidict.aio.handler_tasks import containing_exits, in_handler
@@ -136,7 +134,7 @@ class Worker(BaseWorker):
                 self._job_tasks[slot] = asyncio.create_task(self._run_job(slot, task, job), name=task.get_name())
                 with suppress(asyncio.CancelledError):  # if this task is cancelled too, the loop ends
                     await self._job_tasks[slot]
-        except (asyncio.CancelledError, GeneratorExit):
+        except asyncio.CancelledError, GeneratorExit:
             raise
         except BaseException as error:  # noqa: BLE001 -- `work` raises it
             self._end_with_error(error)

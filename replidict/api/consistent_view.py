@@ -18,9 +18,7 @@ from collections.abc import (
     Set,
     ValuesView,
 )
-from typing import TYPE_CHECKING, Any, Generic, overload
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, Any, Generic, overload, override
 
 from replidict.api.core import ABSENT, D, DictCore, DictOperators, FixedSettings, K, T, Unpicklable, V
 from replidict.messages.effects import Row

@@ -13,8 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Mapping
 from contextlib import suppress
-
-from typing_extensions import override
+from typing import override
 
 from replidict.calls.keyspace import Keyspace
 from replidict.calls.read_set import Changed, ReadSet, is_storable, range_of_page

@@ -13,9 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Mapping
 from contextlib import suppress
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from replidict.calls.keyspace import Keyspace
 from replidict.calls.read_set import Changed, ReadSet, is_storable

@@ -65,7 +65,7 @@ def adopt_orphans(enabled: bool = True) -> bool:
         if sys.platform != "linux" or os.readlink("/proc/self") != str(os.getpid()):  # /proc of another namespace
             return False
         return bool(ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (enabled, 0, 0, 0))) == 0)
-    except (ImportError, OSError):
+    except ImportError, OSError:
         return False
 
 
@@ -90,7 +90,7 @@ def kill(pid: int, number: int) -> bool:
     """Send a signal to a process or, if `pid` is negative, to a group. Returns whether anybody got it."""
     try:
         os.kill(pid, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 

@@ -155,7 +155,7 @@ def _encode_entry(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tu
 def _check_encoding(name: str) -> str:
     try:
         io.TextIOWrapper(io.BytesIO(), name)  # unlike `codecs.lookup`, this refuses codecs such as base64
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise click.BadParameter(f"{brief(name)} is not a known encoding: try cp1252, cp1250 or shift_jis") from None
     return name
 

@@ -8,11 +8,10 @@ import re
 from collections.abc import Iterator, Mapping
 from functools import cache
 from importlib import import_module
-from typing import Any
+from typing import Any, override
 
 import click
 from click.core import ParameterSource
-from typing_extensions import override
 
 from replidict.cli.options import words_without_values
 from replidict.cli.output import errors_as_messages, prepare_streams, require_stdout

@@ -60,7 +60,7 @@ def parse_moment(text: str, now: dt.datetime | None = None) -> When:
         local_time(moment.timestamp())  # refuses a year that can't be shown
     except _Unclear as why:
         raise click.BadParameter(f"{text!r} {why}") from None
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise click.BadParameter(
             f"{text!r} is neither a revision, nor a time such as '14:05', '2026-12-26 14:05 UTC' or '1h30m ago'"
         ) from None

@@ -10,11 +10,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, override
 
 import click
 from click.core import ParameterSource
-from typing_extensions import override
 
 from replidict.addresses import is_loopback, member_of, split_address
 from replidict.cli.output import DENIED, Failure, about_credentials, as_unreachable, note_change, require_stdout

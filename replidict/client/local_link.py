@@ -10,9 +10,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from math import inf
 from pathlib import Path
+from typing import override
 
 from msgspec.structs import replace as replace_fields
-from typing_extensions import override
 
 from replidict.client.link import NodeLink, decode_with
 from replidict.client.rpc import Client, UnreachableError

@@ -28,9 +28,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from math import inf
+from typing import override
 
 import msgspec
-from typing_extensions import override
 
 from replidict.client.eras import Eras
 from replidict.client.link import NodeLink, decode_with, program_name

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
+from typing import override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from replidict.client.link import NodeLink
 from replidict.errors import ReplidictError

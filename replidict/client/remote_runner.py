@@ -6,8 +6,7 @@ A forked child makes its own connection and copy. Locks and leases stay with the
 from __future__ import annotations
 
 from collections.abc import Callable
-
-from typing_extensions import override
+from typing import override
 
 from replidict.client.link import NodeLink
 from replidict.client.partial_copy import PartialCopy

@@ -15,9 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import groupby
 from operator import attrgetter
-from typing import NoReturn
-
-from typing_extensions import override
+from typing import NoReturn, override
 
 from replidict.client.unsent import keep_only
 from replidict.errors import HistoryLost

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any, Self
+from typing import Any, Self, override
 from urllib.parse import quote
 
 from flask_caching.backends.base import BaseCache
-from typing_extensions import override
 
 from replidict.contrib import cachelib
 from replidict.runtime.error_reports import hiding_credentials

@@ -16,7 +16,7 @@ import datetime as dt
 import json
 import os
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, override
 from urllib.parse import quote, unquote
 
 from key_value.aio.errors import SerializationError
@@ -28,7 +28,6 @@ from key_value.aio.stores.base import (
     BaseEnumerateKeysStore,
     ManagedEntry,
 )
-from typing_extensions import override
 
 from replidict import EncodingError, ReplicatedDict
 from replidict.api.for_adapters.dicts import may_write

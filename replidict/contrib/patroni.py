@@ -17,7 +17,7 @@ from contextlib import suppress
 from math import inf
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, override
 
 import patroni.daemon
 import patroni.dcs
@@ -36,7 +36,6 @@ from patroni.dcs import (
 )
 from patroni.exceptions import DCSError, PatroniFatalException
 from patroni.postgresql.mpp import AbstractMPP
-from typing_extensions import override
 
 from replidict import (
     ClosedError,

@@ -9,11 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, get_args, get_type_hints
+from typing import Any, get_args, get_type_hints, override
 
 from prometheus_client import registry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
-from typing_extensions import override
 
 from replidict import JobCounts, Quota, ReplicatedDict, ReplidictError, Status, __version__
 from replidict.api.for_adapters.dicts import copies_everything, expects_confirmation, round_trips

@@ -22,13 +22,12 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar, override
 from urllib.parse import parse_qs, quote, unquote_to_bytes
 
 import tooz
 from tooz import coordination, locking, utils
 from tooz.coordination import Characteristics, CoordAsyncResult, CoordinatorResult
-from typing_extensions import override
 
 from replidict import (
     EncodingError,
@@ -447,7 +446,7 @@ def _released(lock: Lock) -> bool:
     with _translated():
         try:
             lock.release()
-        except (LockLost, RuntimeError):
+        except LockLost, RuntimeError:
             return False
         return True
 

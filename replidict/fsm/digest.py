@@ -19,10 +19,9 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2b
 from operator import attrgetter
-from typing import Any
+from typing import Any, override
 
 import msgspec
-from typing_extensions import override
 
 from replidict.fsm.outcomes import Changes, Columns, Item, KeyChange, Session
 from replidict.runtime.crc import crc32

@@ -7,9 +7,8 @@ from collections.abc import Hashable, ItemsView, Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import chain, islice
 from operator import itemgetter
+from typing import override
 from weakref import ref
-
-from typing_extensions import override
 
 from replidict.fsm.outcomes import Item
 from replidict.fsm.values.equality import canonical_key_of, key_at

@@ -7,10 +7,9 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from enum import Enum
 from itertools import chain, islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, overload
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, overload, override
 
 import msgspec
-from typing_extensions import override
 
 from replidict.fsm import commands as cmd
 from replidict.runtime.long_work import with_keep_alive

@@ -174,6 +174,6 @@ def _value_as_json(
         return Json("null")
     try:
         return Json(json_of(value, untrusted))
-    except (TypeError, ValueError, RecursionError, NotImplementedError):
+    except TypeError, ValueError, RecursionError, NotImplementedError:
         fields["unshown"] = f"JSON can't represent this {type(value).__name__}"
         return Json("null")

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from enum import Enum, auto
-from typing import NamedTuple
-
-from typing_extensions import override
+from typing import NamedTuple, override
 
 from replidict.fsm import commands as cmd
 from replidict.fsm.queues import UNSEEN

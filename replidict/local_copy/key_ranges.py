@@ -19,9 +19,7 @@ import threading
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from threading import get_ident
-from typing import Any, TypeAlias, TypeVar
-
-from typing_extensions import override
+from typing import Any, TypeAlias, TypeVar, override
 
 from replidict.fsm.frozen_views import FrozenMapping, FrozenView
 from replidict.fsm.key_index import Ends, KeyIndex

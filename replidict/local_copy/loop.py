@@ -14,8 +14,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext, suppress
 from math import inf
-
-from typing_extensions import override
+from typing import override
 
 from replidict.errors import AccessDenied, ClosedError, RemovedError, ReplidictError, StorageError
 from replidict.local_copy.dict_copy import DictCopy

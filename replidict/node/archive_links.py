@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from replidict.runtime.symlinks import FollowedPath
 from replidict.runtime.threads import HelperThread

@@ -8,8 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from math import inf
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from replidict.local_copy.waiting import Waiter, run
 from replidict.messages.peer_messages import Entry

@@ -55,7 +55,6 @@ def _clear_frames(error: BaseException | None, skipped: set[int]) -> None:
         if package == "replidict" or package in sys.stdlib_module_names:
             with suppress(RuntimeError):  # the frame is still running
                 frame.clear()
-            _ = frame.f_locals  # updates the copy of the variables that Python 3.11 and 3.12 keep
     _clear_frames(error.__cause__, skipped)
     _clear_frames(error.__context__, skipped)
 

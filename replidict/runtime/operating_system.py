@@ -72,7 +72,7 @@ def boot_id() -> str | None:
     """Return an id that two processes share only if their `clock` is the same one, or None if that can't be known."""
     try:
         return _boot_id()
-    except (OSError, ImportError, AttributeError):  # `ctypes` or a function of the C library may be missing
+    except OSError, ImportError, AttributeError:  # `ctypes` or a function of the C library may be missing
         return None
 
 

@@ -7,8 +7,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
-
-from typing_extensions import override
+from typing import override
 
 from replidict.runtime.fork_hooks import process_id
 from replidict.runtime.pysyncobj_import import POLL_EVENT_TYPE, Poller, createPoller

@@ -15,9 +15,7 @@ from __future__ import annotations
 import pickle
 import sys
 from types import ModuleType
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 __all__ = ["POLL_EVENT_TYPE", "Node", "Poller", "Transport", "createPoller"]
 

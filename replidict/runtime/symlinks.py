@@ -69,7 +69,7 @@ class FollowedPath:
         _, target = self._follow()
         try:
             target.stat()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return len(self.routes) > 1  # a folder may have replaced the link
         return False
 

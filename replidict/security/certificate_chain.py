@@ -57,7 +57,7 @@ def _signer_of(
 def _has_signed(signer: x509.Certificate, certificate: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(signer)
-    except (InvalidSignature, UnsupportedAlgorithm, TypeError, ValueError):
+    except InvalidSignature, UnsupportedAlgorithm, TypeError, ValueError:
         return False
     return True
 
@@ -71,5 +71,5 @@ def _certificates_in(file: str | os.PathLike[str]) -> list[x509.Certificate]:
     with open(file, "rb") as pem:
         try:
             return x509.load_pem_x509_certificates(pem.read())
-        except (ValueError, x509.InvalidVersion):
+        except ValueError, x509.InvalidVersion:
             return []

@@ -154,7 +154,7 @@ class Security:
             return None
         try:
             return replace(self)  # a new instance reads the files
-        except (SecurityError, OSError):
+        except SecurityError, OSError:
             reraise_signal()
             return None
 
@@ -172,7 +172,7 @@ class Security:
         """Whether `token_function` now returns a valid token that is not the one in use."""
         try:
             return self.token_function is not None and _token_from(self.token_function) != self.token
-        except (SecurityError, ValueError):
+        except SecurityError, ValueError:
             return False
 
     @property

@@ -100,7 +100,7 @@ def file_versions(tls: TLS) -> FileVersions:
     """Return the present versions of the three files."""
     try:
         stats = [os.stat(each) for each in (tls.cert, tls.key, tls.ca)]
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return None
     # Include `st_ctime_ns`: chown and chmod change only this field, and may make a file readable.
     return [(each.st_ino, each.st_size, each.st_mtime_ns, each.st_ctime_ns) for each in stats]

@@ -14,9 +14,7 @@ import struct
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Literal
-
-from typing_extensions import override
+from typing import Literal, override
 
 from replidict.errors import StorageError
 from replidict.runtime.logging_thread import Logger

@@ -101,7 +101,7 @@ class OpenFiles:
             try:
                 if not os.path.samestat(path.stat(), opened):
                     return f"{path} was replaced"
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 return f"{path} was removed or renamed"
             except OSError:
                 pass  # the file may well be there, for instance if this process has given up its privileges

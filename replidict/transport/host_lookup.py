@@ -17,7 +17,7 @@ def numeric(host: str, port: int) -> list[Target]:
         return [*numeric("127.0.0.1", port), *numeric("::1", port)]
     try:
         return resolve(host, port, socket.AI_NUMERICHOST)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
 
 

@@ -287,7 +287,7 @@ class UnixConnection:
                     self._frames.popleft()
                 else:
                     self._frames[0] = memoryview(first_frame)[sent:]
-        except (BlockingIOError, BrokenPipeError, ConnectionResetError):
+        except BlockingIOError, BrokenPipeError, ConnectionResetError:
             pass  # if the other end has closed the connection, `_read` notices that after reading its last frames
         except OSError as error:
             self.end(str(error))

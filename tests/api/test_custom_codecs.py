@@ -65,7 +65,7 @@ def test_no_codec_misreads_another(writer):
         for reader, codec in FORMATS.items():
             try:
                 assert with_labels(codec).decode(data) == value, reader
-            except (EncodingError, msgspec.DecodeError):
+            except EncodingError, msgspec.DecodeError:
                 assert reader != writer
     assert stored
 

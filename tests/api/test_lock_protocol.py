@@ -11,8 +11,9 @@ from typing import Any, ClassVar
 import pytest
 
 from replidict import Lock, Options, ReplicatedDict, Semaphore
+from tests.support.cpython_tests import import_cpython_tests
 
-lock_tests: Any = pytest.importorskip("test.lock_tests", reason="this Python comes without its own tests")
+lock_tests: Any = import_cpython_tests("lock_tests")
 
 IN_MEMORY = "/dev/shm" if Path("/dev/shm").is_dir() else None
 

@@ -8,8 +8,9 @@ import pytest
 
 from replidict import ReplicatedDict
 from tests.support.clusters import QUICK
+from tests.support.cpython_tests import import_cpython_tests
 
-mapping_tests = pytest.importorskip("test.mapping_tests", reason="this Python comes without its own tests")
+mapping_tests = import_cpython_tests("mapping_tests")
 
 pytestmark = pytest.mark.slow
 

@@ -361,8 +361,6 @@ async def test_cancellations_within_a_handler_only_concern_its_job(d):
     """Cancellations inside a handler don't look like a stop of the worker. The first attempt fails after a `TaskGroup`
     has failed, and the second awaits a cancelled task: both count as failed attempts. The third is really cancelled
     when the worker stops, and doesn't count.
-
-    Before Python 3.13, a `TaskGroup` whose task fails leaves the handler's task marked as being cancelled.
     """
     cancelled = asyncio.Event()
 

@@ -50,7 +50,7 @@ def test_no_value_changes_silently(replidict_dict, first):
         try:
             kind, value = random_case(random.Random(seed))
             converter_for(kind)
-        except (TypeError, ValueError, pydantic.PydanticUserError):
+        except TypeError, ValueError, pydantic.PydanticUserError:
             continue
         with d.transaction() as t, warnings.catch_warnings():
             warnings.filterwarnings("ignore", ".*has no tag")

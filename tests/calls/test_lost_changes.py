@@ -509,7 +509,7 @@ def test_the_bytecode_check_agrees_with_the_syntax_of_the_standard_library():
             with warnings.catch_warnings(action="ignore"):
                 tree = ast.parse(path.read_bytes())
                 code = compile(tree, path, "exec", dont_inherit=True)
-        except (SyntaxError, ValueError):  # the library's own tests have such files
+        except SyntaxError, ValueError:  # the library's own tests have such files
             continue
         found = set(suspects_in(code))
         assert found <= set(changed_in(tree)), path

@@ -547,7 +547,7 @@ def test_a_model_is_stored_whose_references_only_its_owner_resolves(d):
     """Measuring the inner model needs no adapter of its own."""
 
     class Player(pydantic.BaseModel):
-        team: "Team | None" = None
+        team: "Team | None" = None  # noqa: UP037 -- the reference must stay text
 
     class Team(pydantic.BaseModel):
         players: list[Player]

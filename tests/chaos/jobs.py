@@ -93,7 +93,7 @@ def do_orders(work: Work) -> None:
                 if job.value.startswith("poison"):
                     os.kill(os.getpid(), signal.SIGKILL)
                 work.d.transact(fulfil, job)
-        except (Empty, ZeroDivisionError):
+        except Empty, ZeroDivisionError:
             pass
         except ClosedError:
             raise

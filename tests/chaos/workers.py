@@ -78,7 +78,7 @@ class HostOfWorkers:
             connection.request("GET", f"{path}?{urlencode(arguments)}")
             response = connection.getresponse()
             text = response.read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return {"error": "Died"}
         finally:
             connection.close()

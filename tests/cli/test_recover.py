@@ -10,11 +10,10 @@ import sqlite3
 import time
 from contextlib import closing
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import pytest
 from click.testing import CliRunner
-from typing_extensions import override
 
 from replidict import HistoryLost, RemovedError, ReplicatedDict, Versioned
 from replidict.cli.main import main

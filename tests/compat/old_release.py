@@ -13,7 +13,6 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from replidict.version import Release
-from tests.support.tar_files import extract
 
 COMMITS = {
     "0.1.0": "af5eedd3621db58706333cb5df7ae56c7ad8b3b5",
@@ -54,7 +53,7 @@ def sources(release: str) -> Path:
         FOLDER.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(dir=FOLDER) as scratch, tarfile.open(fileobj=io.BytesIO(archived)) as tar:
             unpacked = Path(scratch, "tree")
-            extract(tar, unpacked)
+            tar.extractall(unpacked)
             with suppress(OSError):  # another worker was faster
                 unpacked.rename(tree)
     return tree

@@ -7,8 +7,6 @@ import tarfile
 from pathlib import Path
 from typing import Any
 
-from tests.support.tar_files import extract
-
 DATA = Path(__file__).parent / "data"
 
 
@@ -20,7 +18,7 @@ def expected(release: str, name: str) -> list[list[Any]]:
 def unpacked(release: str, name: str, into: Path) -> Path:
     """Unpack something that a release wrote."""
     with tarfile.open(DATA / release / f"{name}.tar.gz") as tar:
-        extract(tar, into)
+        tar.extractall(into)
     return into / name
 
 

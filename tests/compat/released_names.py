@@ -95,7 +95,7 @@ def _of_callable(name: str, function: Any) -> Iterator[str]:
     """In the list of arguments, `a=` is optional, `*a` is keyword-only, and `/a` is positional-only."""
     try:
         given = list(inspect.signature(function).parameters.values())
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         given = []
     signs: dict[Any, str] = {Kind.KEYWORD_ONLY: "*", Kind.POSITIONAL_ONLY: "/"}
     signs |= {Kind.VAR_POSITIONAL: "**", Kind.VAR_KEYWORD: "***"}

@@ -21,7 +21,6 @@ from typing import Any
 import pytest
 
 from tests.support.serving import ROOT
-from tests.support.tar_files import extract
 
 FOLDER = ROOT / ".venv" / "foreign-suites"
 PACKAGES = ["django", "apscheduler", "cachelib", "limits", "celery", "kombu"]
@@ -42,7 +41,7 @@ def fetch(package: str) -> None:
         (source,) = Path(scratch).iterdir()
         fresh = Path(scratch) / "tests"
         with tarfile.open(source) as archive:
-            extract(archive, fresh)
+            archive.extractall(fresh)
         (root,) = fresh.iterdir()
         _place(package).mkdir(parents=True)
         name = "t" if (root / "t").exists() else "tests"

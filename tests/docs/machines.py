@@ -80,7 +80,7 @@ class Server:
         try:
             with urllib.request.urlopen(request, timeout=15) as answer:
                 return bytes(answer.read())
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return None
 
 

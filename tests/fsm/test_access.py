@@ -615,7 +615,7 @@ def test_a_node_shows_that_it_is_alive_while_it_looks_up_many_leases(machine, mo
             return super().__contains__(lease)
 
         def get(self, lease, default=None):
-            return self[lease] if lease in self else default  # noqa: SIM401 -- this is `get`
+            return self[lease] if lease in self else default
 
     coordination = machine.coordination
     coordination.leases.open = Noting(coordination.leases.open)

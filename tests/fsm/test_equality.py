@@ -235,7 +235,7 @@ def test_small_stacks_are_enough() -> None:
         data = encode(nest(MAX_DEPTH))
         assert equal(data, encode(decode(data)))
 
-    before = threading.stack_size((64 if sys.version_info < (3, 15) else 96) * 1024)  # 3.15 reserves a part of it
+    before = threading.stack_size(96 * 1024)  # Python reserves a part of it
     try:
         in_threads(use)
     finally:

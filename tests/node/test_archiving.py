@@ -91,7 +91,7 @@ def has_every_revision(archive, last):
     """Whether the archive has each state of a dict whose key `n` is the revision."""
     try:
         return [version.value for version in Archive(archive).history("n")] == list(range(1, last + 1))
-    except (StorageError, UserWarning):  # there is a gap
+    except StorageError, UserWarning:  # there is a gap
         return False
 
 

@@ -97,7 +97,7 @@ def editor(tmp_path, monkeypatch):
             with socket.create_connection(("127.0.0.1", port), 60) as connection, connection.makefile("rwb") as stream:
                 editor = Editor(stream)
                 editor.ask("initialize", adapterID="test", pathFormat="path")
-                editor.send("attach", justMyCode=False)  # otherwise, Python 3.11 would not stop the package's threads
+                editor.send("attach", justMyCode=False)  # so that it may stop the package's threads, too
                 editor.expect("initialized")
                 editor.ask("setBreakpoints", source={"path": str(program)}, breakpoints=[{"line": 2}])
                 editor.ask("configurationDone")

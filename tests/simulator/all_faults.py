@@ -10,9 +10,7 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from replidict.storage import snapshot
 from replidict.testing.simulator.machine import SimulatedNode, nothing

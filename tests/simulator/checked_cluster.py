@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from replidict.options import Options
 from replidict.storage.directory import InitialState

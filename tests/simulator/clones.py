@@ -9,8 +9,7 @@ from __future__ import annotations
 import copy
 import tempfile
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from replidict.errors import ReplidictError
 from replidict.storage.directory import DIVERGED

@@ -22,8 +22,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from operator import attrgetter
-
-from typing_extensions import override
+from typing import override
 
 from replidict.errors import HistoryLost
 from replidict.fsm import commands as cmd

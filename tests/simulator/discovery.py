@@ -22,9 +22,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from replidict.local_copy.proposals import Write
 from replidict.messages.discovery_messages import NodeReport, Promises

@@ -13,10 +13,9 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias, override
 
 import msgspec
-from typing_extensions import override
 
 from replidict.storage import schema
 from replidict.storage.directory import InitialState

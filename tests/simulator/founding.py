@@ -22,9 +22,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from replidict.messages.discovery_messages import Founding, NodeReport, Promises
 from replidict.raft.policy.founding import Ask, Join, Newcomer, Round

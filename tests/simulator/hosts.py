@@ -7,9 +7,7 @@ from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
-
-from typing_extensions import override
+from typing import Any, NamedTuple, override
 
 from replidict.messages.client_messages import DiscoverRequest
 from replidict.messages.discovery_messages import Founding, NodeReport, Promises

@@ -32,9 +32,7 @@ The cost of each check is proportional to what has changed.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, override
 
 from replidict.fsm.outcomes import Outcome
 from replidict.messages.peer_messages import (

@@ -15,10 +15,9 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, override
 
 import msgspec
-from typing_extensions import override
 
 from replidict.errors import ClosedError, RemovedError, ReplidictError, StorageError, removed
 from replidict.messages.peer_messages import Message
@@ -241,7 +240,7 @@ class Machine(base.Machine):
         try:
             super()._run_step(node, inbox)
             self.cluster.observer.stepped(self)
-        except (Crash, StorageError, RemovedError):
+        except Crash, StorageError, RemovedError:
             self.cluster.observer.knows_committed(self)
             raise
 

@@ -22,9 +22,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 from math import inf
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from replidict.messages.peer_messages import MembersAre, Message, decode, encode
 from replidict.testing.simulator import network as base

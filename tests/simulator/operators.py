@@ -35,7 +35,7 @@ PAUSE = 0.1
 """Seconds between two requests."""
 
 Reply = Verdict | None
-Task = Generator[float, None, None]
+Task = Generator[float]
 """A generator that yields how many seconds to wait before it continues."""
 
 
@@ -233,7 +233,7 @@ class Operator:
         yield self._rng.choice((0.0, 1.0)) * self._rng.random()
         yield from self._join(address, self._rng.random() < 0.8, False)
 
-    def _until_gone(self, address: str) -> Generator[float, None, None]:
+    def _until_gone(self, address: str) -> Generator[float]:
         while address in self._members.latest.all:
             yield PAUSE
             if self._lost in (None, address) or len(self._members.latest.voters) > 3:

@@ -188,7 +188,7 @@ def test_an_error_at_any_statement(base: Path, kind: str) -> None:
             killed = [copy_node_files(path, base / "killed")] if kind == "Ctrl-C or exit" else []
             try:
                 rig.close()
-            except (KeyboardInterrupt, SystemExit):
+            except KeyboardInterrupt, SystemExit:
                 rig.close_files()
             assert connection.struck is not None
         for left in (path, *killed):
@@ -239,7 +239,7 @@ def test_an_error_at_any_statement_of_an_install(base: Path, kind: str) -> None:
         connection.arm(number, make_error, when)
         try:
             rig.store.install(f"{taken.path.as_uri()}?mode=ro")
-        except (StorageError, KeyboardInterrupt, SystemExit):
+        except StorageError, KeyboardInterrupt, SystemExit:
             pass
         except Exception:  # noqa: BLE001 -- the snapshot could not be opened, which the store survives
             assert connection.struck is not None and connection.struck.startswith("ATTACH")

@@ -15,7 +15,7 @@ def pytest_collection_finish() -> None:
 
     from replidict.node.sharing import attached_runner
 
-    # The default core of Python 3.14 runs faster, but first tokenizes each module, which costs each child seconds.
+    # The default core runs faster, but first tokenizes each module, which costs each child seconds.
     os.environ["COVERAGE_CORE"] = "ctrace"
     node_command = attached_runner.node_command
 

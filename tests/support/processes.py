@@ -139,7 +139,7 @@ class _Child:
             with self._writing:
                 self._popen.stdin.write(line)
                 self._popen.stdin.flush()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass  # the process has ended, or its input is closed: `_read` answers
         return future
 

@@ -70,7 +70,7 @@ class Options(TypedDict):
 @dataclass
 class Tree:
     place: Point
-    children: list["Tree"] = field(default_factory=list)
+    children: list[Tree] = field(default_factory=list)
 
 
 @dataclass

@@ -123,7 +123,7 @@ class LockOfOurs(Exclusion):
                         self.look()
                     finally:
                         del self.inside[node]
-            except (LockTimeout, LockLost):
+            except LockTimeout, LockLost:
                 pass
             await asyncio.sleep(random.random())
 
@@ -142,7 +142,7 @@ class Work:
             try:
                 await jobs.put(name, priority=random.randrange(2), delay=random.choice([0, 0, 3]))
                 self.put.add(name)
-            except (NotCommitted, OutcomeUnknown):
+            except NotCommitted, OutcomeUnknown:
                 pass
         while True:
             try:
@@ -153,7 +153,7 @@ class Work:
                     async with d.transaction() as t:
                         t[f"done/{random.random()}"] = job.value  # a key that no other attempt writes
                         job.done(t)
-            except (ValueError, LeaseLost, NotCommitted, OutcomeUnknown, Empty):
+            except ValueError, LeaseLost, NotCommitted, OutcomeUnknown, Empty:
                 await asyncio.sleep(random.random())
 
     def check(self, dicts: list[Any]) -> None:
@@ -179,7 +179,7 @@ class History:
             value = random.random()
             try:
                 number = await stream.append(value)
-            except (NotCommitted, OutcomeUnknown):
+            except NotCommitted, OutcomeUnknown:
                 continue
             assert number not in self.appended
             self.appended[number] = value

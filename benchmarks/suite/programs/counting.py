@@ -6,14 +6,11 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import threading
 import tracemalloc
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from types import FrameType
-from typing import Any
 
 from replidict import Options, ReplicatedDict
 from replidict.testing.cluster import free_addresses
@@ -31,22 +28,13 @@ class BytecodeCounter:
 
     def __init__(self) -> None:
         self.count = 0
-        if monitoring := getattr(sys, "monitoring", None):  # Python 3.12 and newer
-            monitoring.use_tool_id(monitoring.PROFILER_ID, "costs")
-            monitoring.register_callback(monitoring.PROFILER_ID, monitoring.events.INSTRUCTION, self._on_event)
-            monitoring.set_events(monitoring.PROFILER_ID, monitoring.events.INSTRUCTION)
-        else:
-            threading.settrace(self._on_call)
-            sys.settrace(self._on_call)
+        monitoring = sys.monitoring
+        monitoring.use_tool_id(monitoring.PROFILER_ID, "costs")
+        monitoring.register_callback(monitoring.PROFILER_ID, monitoring.events.INSTRUCTION, self._on_instruction)
+        monitoring.set_events(monitoring.PROFILER_ID, monitoring.events.INSTRUCTION)
 
-    def _on_call(self, frame: FrameType, event: str, argument: object) -> Any:
-        frame.f_trace_lines = False
-        frame.f_trace_opcodes = True
-        return self._on_event
-
-    def _on_event(self, place: object, event: object, argument: object = None) -> None:
-        if event not in ("return", "exception"):
-            self.count += 1
+    def _on_instruction(self, code: object, offset: int) -> None:
+        self.count += 1
 
 
 def report(what: str, unit: str, count: float) -> None:

@@ -60,7 +60,7 @@ class RoundTrips:
         serializer, and what a second round trip would change again."""
         try:
             by_serializers = guarded(differences, self._without_serializers(trip).back, trip.back)
-        except (Mismatch, EncodingError):
+        except Mismatch, EncodingError:
             return trip.found
         return _lost(trip) + by_serializers + self._second_trip_changes(trip, self.usual)
 
@@ -81,7 +81,7 @@ class RoundTrips:
         (`found`)."""
         try:
             trip = self.usual(value)
-        except (Mismatch, EncodingError):  # the class may be unable to read what its serializers return
+        except Mismatch, EncodingError:  # the class may be unable to read what its serializers return
             # Try without any serializer; if that fails too, raise the first error.
             with suppress(Mismatch, EncodingError):
                 return self._read_back(value, self._converter.dump_own(value))
@@ -131,7 +131,7 @@ class RoundTrips:
         """Return what a second round trip would change."""
         try:
             return again(trip.back).found
-        except (Mismatch, EncodingError):
+        except Mismatch, EncodingError:
             return trip.found
 
 

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from copy import copy
 from functools import partial
 from math import inf
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, override
 
 from celery import current_app, current_task, signals, states
 from celery.backends.base import KeyValueStoreBackend
@@ -16,7 +16,6 @@ from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
 from celery.result import GroupResult, ResultSet
 from kombu.utils.encoding import bytes_to_str
-from typing_extensions import override
 
 from replidict import DictFull, ReplidictError
 from replidict.api.for_adapters.lookup import Lookup

@@ -13,13 +13,12 @@ from functools import partial
 from json import JSONDecoder
 from queue import Empty
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any, TypeVar, override
 
 from kombu.exceptions import OperationalError
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils import json
-from typing_extensions import override
 
 from replidict import DictFull, DiskFull, JobCounts, ReplidictError
 from replidict.api.for_adapters.dicts import has_failed, has_token
@@ -207,7 +206,7 @@ class ReplidictChannel(virtual.Channel):
 
         try:
             self._cluster.call(store)
-        except (DictFull, DiskFull):
+        except DictFull, DiskFull:
             # Celery needs no binding for its usual routes, and a worker must start to empty the queues.
             is_usual_route = self.typeof(exchange).type == "direct" and routing_key == queue
             if not is_usual_route:
@@ -584,7 +583,7 @@ def _chunks_in(text: str) -> str | None:
     """Return the id of a job's chunks, if it has any. The job need not be a message."""
     try:
         return chunks_of(_decode(text))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
 
 

@@ -95,7 +95,7 @@ class QueueChunks:
         try:
             write_in_chunks(text, lambda start, chunk: folder.set(str(start), chunk, ttl=ttl))
             put_job(json.dumps(_stub_of(message) | {"pieces": chunks_id, "length": len(text)}))
-        except (NotCommitted, ValueTooLarge):
+        except NotCommitted, ValueTooLarge:
             with suppress(ReplidictError):  # they expire
                 folder.clear()
             raise

@@ -57,6 +57,6 @@ def seconds_until_eta(payload: dict[str, Any]) -> float:
         if "eta" not in fields and payload["content-type"] == "application/json":
             fields = json.loads(payload["body"])  # for `task_protocol = 1`
         eta = datetime.fromisoformat(fields["eta"])
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return 0.0
     return (eta.replace(tzinfo=eta.tzinfo or UTC) - datetime.now(UTC)).total_seconds()

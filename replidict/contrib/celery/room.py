@@ -103,7 +103,7 @@ def _results_left(job: Any) -> int:
     """Return the number that `label_chain` has noted in a queued message, or 0. The job need not be a message."""
     try:
         return int(json.loads(job)["properties"][CHAIN_RESULTS])
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return 0
 
 

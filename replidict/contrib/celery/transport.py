@@ -10,12 +10,11 @@ import time
 from contextlib import ExitStack, suppress
 from functools import cached_property
 from math import inf
-from typing import Any
+from typing import Any, override
 
 from celery import signals
 from celery.exceptions import ImproperlyConfigured
 from kombu.transport import virtual
-from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError, __version__
 from replidict.contrib.celery.broadcasts import BroadcastListener

@@ -6,10 +6,9 @@ import threading
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial, wraps
-from typing import Any
+from typing import Any, override
 
 from celery import bootsteps, current_task, signals, states, version_info
-from typing_extensions import override
 
 from replidict.contrib.celery.site import is_in_task, masked
 from replidict.contrib.settings import is_url

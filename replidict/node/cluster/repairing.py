@@ -8,8 +8,7 @@ from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from math import inf
-
-from typing_extensions import override
+from typing import override
 
 from replidict.addresses import named_among
 from replidict.client.rpc import Client

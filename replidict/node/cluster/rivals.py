@@ -109,7 +109,7 @@ class RivalCheck:
                     return client.request(GetStatusRequest).status
         except WrongRelease as error:
             raise StorageError(f"{self._path} was not opened, because its dict may still be running. {error}") from None
-        except (ReplidictError, ValueError):
+        except ReplidictError, ValueError:
             pass  # silence is no objection
         return None
 

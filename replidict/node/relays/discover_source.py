@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from math import inf
 from traceback import format_exception_only
-
-from typing_extensions import override
+from typing import override
 
 from replidict.addresses import checked_address, is_loopback, split_address
 from replidict.calls.arguments import discover_entries

@@ -22,10 +22,10 @@ from math import inf
 from operator import attrgetter
 from pathlib import Path
 from queue import SimpleQueue
+from typing import override
 
 import msgspec
 from msgspec.structs import replace as replace_in
-from typing_extensions import override
 
 from replidict.errors import ClosedError, ReplidictError
 from replidict.fsm import commands as cmd

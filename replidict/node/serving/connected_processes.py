@@ -20,12 +20,11 @@ import sys
 from collections import deque
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Protocol
+from typing import Protocol, override
 from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec.structs import replace
-from typing_extensions import override
 
 from replidict.errors import AccessDenied
 from replidict.fsm.access.tokens import TokenRecord

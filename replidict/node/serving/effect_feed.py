@@ -27,10 +27,9 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
-from typing import TypeVar
+from typing import TypeVar, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import LOCK_KEY_MAX, TRANSACT_LOCK, outermost

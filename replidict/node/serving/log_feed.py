@@ -15,9 +15,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 from operator import itemgetter
+from typing import override
 
 import msgspec
-from typing_extensions import override
 
 from replidict.fsm.outcomes import Item, encode_text
 from replidict.messages import copy_messages as msg

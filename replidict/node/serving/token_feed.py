@@ -25,9 +25,9 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import accumulate, chain, count
 from math import inf
 from time import thread_time
+from typing import override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from replidict.calls.token_answers import answer_for, check_query
 from replidict.errors import AccessDenied, EncodingError, ReadTimeout

@@ -85,6 +85,6 @@ def is_value(data: bytes) -> bool:
         return len(data) > len(LABEL) and len(data) > len(LABEL) + data[len(LABEL)]
     try:
         _check_structure(data)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return False
     return True

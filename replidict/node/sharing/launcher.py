@@ -13,9 +13,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, override
 
 from replidict.errors import ReplidictError
 from replidict.fsm.values.codec import Codec
@@ -160,7 +158,7 @@ class NodeStart:
                 self._output += data
             except ConnectionResetError:
                 pass  # the process exited before it had read all its input; its output can still be received
-            except (BlockingIOError, TimeoutError):
+            except BlockingIOError, TimeoutError:
                 reraise_signal()
                 return False
 

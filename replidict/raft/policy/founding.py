@@ -72,7 +72,7 @@ class Join(NamedTuple):
     cluster_id: str
 
 
-Round = Generator[Ask | Join, Any, None]
+Round = Generator[Ask | Join, Any]
 """One attempt to become a member. It yields each request, and is sent the result."""
 
 

@@ -10,9 +10,7 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cache
-from typing import Any, TypeVar
-
-from typing_extensions import override
+from typing import Any, TypeVar, override
 
 from replidict.runtime.fork_hooks import in_forked_child
 from replidict.runtime.operating_system import block_sigpipe

@@ -92,7 +92,7 @@ def _read_lines() -> Iterator[HostLine]:
 def _text_of(file: Path) -> str:
     try:
         data = file.read_bytes()
-    except (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError:
         return ""
     return data.replace(b"\0", b"").decode("utf-8-sig", "ignore")  # also reads the UTF-16 that PowerShell writes
 
@@ -183,7 +183,7 @@ def _authority_of(key: paramiko.PKey, host: str) -> str | None:
         certificate = serialization.load_ssh_public_identity(text.encode())
         assert isinstance(certificate, serialization.SSHCertificate)
         certificate.verify_cert_signature()
-    except (ValueError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, InvalidSignature, UnsupportedAlgorithm:
         return None
     is_valid = _is_valid_for(certificate, host)
     signer = certificate.signature_key().public_bytes(

@@ -20,9 +20,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain
-from typing import NoReturn, TypeAlias, TypeVar
-
-from typing_extensions import override
+from typing import NoReturn, TypeAlias, TypeVar, override
 
 from replidict.errors import EntryFailed, HistoryLost, StorageError, raise_copy
 from replidict.fsm import commands as cmd

@@ -25,10 +25,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
-
-from typing_extensions import override
 
 from replidict.errors import StorageError
 from replidict.options import parse_boolean

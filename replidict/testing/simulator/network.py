@@ -10,10 +10,9 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from math import inf
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, Protocol, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from replidict.messages.peer_messages import Message, decode, encode
 from replidict.messages.transport import Node, Transport

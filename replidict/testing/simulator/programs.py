@@ -10,9 +10,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from typing import Any, NoReturn, cast
-
-from typing_extensions import override
+from typing import Any, NoReturn, cast, override
 
 from replidict.aio.async_dict import AsyncDict
 from replidict.aio.waiting import Driver, Inbox, TaskWaiter

@@ -1,6 +1,6 @@
 """Shows that pretalx, changed only in its settings, keeps a login and runs its tasks through a kill of the leader.
 
-    python -m tests.contrib.celery.pretalx_failover python3.13 VENV
+    python -m tests.contrib.celery.pretalx_failover python3.15 VENV
 
 This installs pretalx from PyPI, and this clone, into the virtual environment VENV. It then runs three nodes, the web
 server and a worker in a network namespace that has no Redis. It takes a few minutes, and is not part of CI.

@@ -21,7 +21,6 @@ from replidict.storage.archive.node_files import COMMITTED, CommitMark
 from replidict.testing import Cluster, cluster
 from tests.support.clusters import QUICK, standing_still, wait_until
 from tests.support.internals import runner_of
-from tests.support.tar_files import extract
 
 OLD = Path(__file__).parents[2] / "compat" / "data" / "0.4.0"
 WITH_HISTORY = replace(cluster.QUICK, snapshot_retain=3, log_retain=1000)
@@ -119,7 +118,7 @@ def test_every_revision_across_an_upgrade_restarts_and_snapshots(tmp_path):
     """For a directory from release 0.4.0, `Archive` gives the state at every revision since this release first opened
     it, across restarts and a snapshot."""
     with tarfile.open(OLD / "killed.tar.gz") as tar:
-        extract(tar, tmp_path)
+        tar.extractall(tmp_path)
     path = tmp_path / "killed"
     model = None
     for round_ in range(3):
@@ -283,7 +282,7 @@ def test_a_choice_among_the_histories_of_several_nodes_is_named(d, tmp_path, cap
 def test_no_times_below_level_5(tmp_path):
     """A directory that 0.4.0 has left gives its latest state without being opened, but none at an earlier time."""
     with tarfile.open(OLD / "closed.tar.gz") as tar:
-        extract(tar, tmp_path)
+        tar.extractall(tmp_path)
     expected = json.loads((OLD / "expected.json").read_text())["closed"]
     assert [repr(key) for key in Archive(tmp_path / "closed").at()] == [key for key, _, _ in expected]
     with pytest.raises(HistoryLost, match="It has the revisions"):
