@@ -5,7 +5,6 @@ from __future__ import annotations
 import _thread
 import sys
 import threading
-import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
@@ -13,6 +12,7 @@ from functools import partial
 from operator import call
 from queue import Empty, SimpleQueue
 from threading import Lock, get_ident
+from time import sleep  # by name, so that closing a dict still works if gevent patches `time` later
 from typing import Any, Generic, NoReturn, Protocol, TypeVar, cast
 
 from replidict.errors import ReplidictError, StorageError, raise_copy
@@ -230,7 +230,7 @@ def _has_begun_anyway(thread: threading.Thread) -> bool:
     whether the thread has begun to run."""
     deadline = clock() + _FIRST_STEPS
     while thread.ident is None and clock() < deadline:
-        time.sleep(0.001)
+        sleep(0.001)
     return thread.ident is not None
 
 
@@ -338,7 +338,7 @@ def await_exit(thread: threading.Thread) -> None:
     # Poll `is_alive`, because `Thread.join` takes locks that an interrupted thread may hold.
     deadline = clock() + _LAST_STEPS
     while thread.is_alive() and clock() < deadline:
-        time.sleep(0.0001)
+        sleep(0.0001)
 
 
 # -- pending call -----------------------------------------------------------------------------------------------------
