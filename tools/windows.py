@@ -17,7 +17,7 @@ from tests.support.serving import ROOT
 BIN = Path(sys.executable).parent
 FOLDER = ROOT / ".venv" / "windows"
 PYTHON = FOLDER / "python"
-VERSION = "3.11"  # later versions identify the system in a way that Debian's Wine lacks
+VERSION = "3.15"
 
 TOOLS = ["pytest", "psutil", "hypothesis", "trustme", "httpx2", "cryptography<43"]
 """What the tests need. Later releases of cryptography don't run under Debian's Wine."""
@@ -51,7 +51,7 @@ def main(tests: list[str]) -> int:
     for program in ("wine", "micromamba"):
         if shutil.which(program) is None:
             sys.exit(f"{program} is not installed, and the tests for Windows need it")
-    ready = FOLDER / "ready"
+    ready = FOLDER / f"ready-{VERSION}"
     if not ready.exists():
         install()
         ready.touch()
@@ -79,6 +79,9 @@ def install() -> None:
     shutil.rmtree(FOLDER, ignore_errors=True)
     run("micromamba", "create", "--quiet", "--yes", "--prefix", PYTHON, "--platform", "win-64", "--channel",
         "conda-forge", f"python={VERSION}")  # fmt: skip
+    # WMI queries and CopyFile2 crash under Debian's Wine. Without them, `platform` and `shutil` use other calls.
+    (PYTHON / "DLLs" / "_wmi.pyd").unlink()
+    (PYTHON / "Lib" / "sitecustomize.py").write_text("import _winapi\ndel _winapi.CopyFile2\n")
     run(BIN / "uv", "pip", "install", "--quiet", "--target", PYTHON / "Lib" / "site-packages", "--python-platform",
         "windows", "--python-version", VERSION, "--requirement", ROOT / "pyproject.toml", "--extra", "serve",
         *TOOLS)  # fmt: skip
