@@ -18,8 +18,7 @@ from replidict.addresses import member_of, split_address
     ],
 )
 def test_addresses(address: str, parts: tuple[str, int]) -> None:
-    """An address is a host and a port, with brackets around an IPv6 host. Different spellings give the same address, on
-    every Python version."""
+    """An address is a host and a port, with brackets around an IPv6 host. Its spellings all give the same one."""
     assert split_address(address) == parts
     assert split_address(member_of(address)) == parts
 

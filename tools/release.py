@@ -3,8 +3,8 @@
 The sdist is built into `dist/`, and the wheel is built from it. The wheel contains exactly the package's files of this
 tree, so the results of the whole test suite apply to it, too. It is installed for each supported version of Python,
 with the newest allowed dependencies, and once with the oldest, including those of all extras. It is also installed for
-the system's own Python. Then a short suite tests the installed package. The wheel is also built from the files that the
-container image's build gets.
+the system's own Python, if that is recent enough. Then a short suite tests the installed package. The wheel is also
+built from the files that the container image's build gets.
 
 With `--this-python`, as in CI, the wheel is only tried on the running Python.
 """

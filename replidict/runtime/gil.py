@@ -6,7 +6,7 @@ import sys
 import time
 
 HAS_GIL: bool = getattr(sys, "_is_gil_enabled", lambda: True)()
-"""False on the free-threaded build (Python 3.14t), where threads run in parallel."""
+"""False on the free-threaded build, where threads run in parallel."""
 
 _next_yield = 0.0
 

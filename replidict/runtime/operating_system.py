@@ -186,7 +186,7 @@ def inode_of(path: Path) -> tuple[int, int]:
 
 def sqlite_uri(path: Path) -> str:
     """Return the URI with which SQLite opens a file. It takes no host, so a network share goes into the URI's path."""
-    # From Python 3.14 on, `Path.as_uri` would import `urllib.request` and `ssl`, which takes long.
+    # `Path.as_uri` would import `urllib.request` and `ssl`, which takes long.
     quoted = quote(os.fsencode(path.absolute().as_posix()), safe="/:")
     return f"file://{quoted}" if quoted.startswith("/") else f"file:///{quoted}"  # the latter begins with a drive
 

@@ -515,3 +515,26 @@ def test_the_bytecode_check_agrees_with_the_syntax_of_the_standard_library():
         assert found <= set(changed_in(tree)), path
         suspects += len(found)
     assert suspects
+
+
+def test_a_part_of_a_frozendict_is_checked(d):
+    """A frozendict can't change, but its values can. One that is changed must be stored, as with a dict."""
+    frozen = d.sub("f/", type=frozendict[str, list[int]])
+    frozen["k"] = frozendict(a=[1])
+
+    with pytest.raises(LostChangeWarning):
+        frozen["k"]["a"].append(2)
+    with pytest.raises(LostChangeWarning, match="transact"), frozen.edit("k") as value:
+        value |= {"b": []}
+
+
+def test_a_transaction_may_store_a_changed_part_of_a_frozendict(d):
+    d["f/k"] = {"a": [1]}
+
+    with d.transaction() as t:
+        value = t.sub("f/", type=frozendict[str, list[int]])["k"]
+        value["a"].append(2)
+        t["part"] = value["a"]
+        del value
+
+    assert d["part"] == [1, 2]

@@ -633,3 +633,16 @@ def test_an_old_pydantic_is_named_as_the_cause(d, monkeypatch):
     monkeypatch.setattr(pydantic, "VERSION", "2.10.6")
     with pytest.raises(TypeError, match=r"pydantic 2\.11 or later is needed, but 2\.10\.6 is installed"):
         d.sub("v/", type=Unseen)
+
+
+type Nested = dict[str, Nested] | list[Nested] | int
+
+
+def test_an_alias_may_refer_to_itself(d):
+    nested = d.sub("n/", type=Nested)
+
+    nested["k"] = {"a": [1, {"b": 2}]}
+
+    assert nested["k"] == {"a": [1, {"b": 2}]}
+    with pytest.raises(EncodingError):
+        nested["k"] = {"a": [None]}

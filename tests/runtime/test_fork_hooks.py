@@ -242,9 +242,8 @@ threading.Thread(target=lambda: print(open_closed_in_child(socket.socket, wait=F
 
 
 def test_the_end_of_a_child_comes_after_its_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """When a `multiprocessing` child ends, its dicts are closed in a new thread while the main thread is alive, as
-    before Python 3.14. If the main thread has already ended, nothing would wait for a new one, so they are closed
-    directly.
+    """When a `multiprocessing` child ends, its dicts are closed in a new thread while the main thread is alive. If
+    it has already ended, nothing would wait for a new one, so they are closed directly.
     """
     end = Mock()
     fork_hooks._begin_end(end)
