@@ -7,6 +7,7 @@ import shutil
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from math import inf
 from threading import get_ident
 from types import SimpleNamespace
 
@@ -250,6 +251,20 @@ def test_a_busy_key_that_looked_absent_is_not_reset(tmp_path, known):
             d["orders"] = 0
         assert d["orders"] == 6
         d["new"] = 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["attached-part", "connected-none"])
+def test_a_partial_copy_does_not_reset_a_busy_key(tmp_path, kind):
+    """It can't tell when the key was created, so it refuses the write."""
+    with stale_node_without_leader(tmp_path, {"orders": 5}, kind) as (d, errors_of):
+        assert "orders" not in d
+        assert errors_of([lambda: d.set("started", True)]) == [None]
+        wait_until(lambda: copy_of(d).stale_reads.caught_up_at < inf, "the copy has caught up")
+        with ReplicatedDict.connect(d.status().address) as other:
+            other.increment("orders")
+        with pytest.raises(TransactionConflict):
+            d["orders"] = 0
 
 
 @pytest.mark.slow
