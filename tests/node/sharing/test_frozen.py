@@ -32,7 +32,10 @@ def test_pyinstaller(tmp_path):
     unused = [f"--exclude-module={name}" for name in UNUSED]
     build = [sys.executable, "-m", "PyInstaller", "--onefile", "--log-level=WARN", *unused, "program.py"]
     settings = {"PYINSTALLER_CONFIG_DIR": str(tmp_path), "PYINSTALLER_ZLIB_COMPRESSION_LEVEL": "1"}
-    subprocess.run(build, cwd=tmp_path, env=os.environ | settings, check=True)
+    built = subprocess.run(build, cwd=tmp_path, env=os.environ | settings, capture_output=True, text=True, check=False)
+    if built.returncode and "Python shared library" in built.stderr:
+        pytest.skip("PyInstaller needs a Python with a shared libpython")
+    assert built.returncode == 0, built.stderr
     path = tmp_path / "d"
     unpacked = tmp_path / "unpacked"
     unpacked.mkdir()
