@@ -402,7 +402,8 @@ def own_addresses(count: int) -> list[str]:
     if sys.platform != "linux":
         return free_addresses(count)
     host = ".".join(["127", *(str(random.SystemRandom().randrange(1, 255)) for _ in range(3))])
-    return [f"{host}:{port}" for port in range(20_000, 20_000 + count)]
+    # These ports are below those of `free_addresses`, on which a test may listen for all hosts.
+    return [f"{host}:{port}" for port in range(14_000, 14_000 + count)]
 
 
 @contextmanager

@@ -113,7 +113,8 @@ def killed_at_exit(nodes: list[Serve]) -> Iterator[None]:
 
 
 def free_ports(count: int) -> list[str]:
-    return [address.rpartition(":")[2] for address in free_addresses(count)]
+    """Return ports above the fixed ones of the recorded clusters, because a node may listen for all hosts."""
+    return [address.rpartition(":")[2] for address in free_addresses(count, range(21_000, 32_000))]
 
 
 @contextmanager
