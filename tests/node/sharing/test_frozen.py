@@ -33,7 +33,8 @@ def test_pyinstaller(tmp_path):
     build = [sys.executable, "-m", "PyInstaller", "--onefile", "--log-level=WARN", *unused, "program.py"]
     settings = {"PYINSTALLER_CONFIG_DIR": str(tmp_path), "PYINSTALLER_ZLIB_COMPRESSION_LEVEL": "1"}
     built = subprocess.run(build, cwd=tmp_path, env=os.environ | settings, capture_output=True, text=True, check=False)
-    if built.returncode and "Python shared library" in built.stderr:
+    lacks_library = "Python shared library" in built.stderr or "built without a shared library" in built.stderr
+    if built.returncode and lacks_library:
         pytest.skip("PyInstaller needs a Python with a shared libpython")
     assert built.returncode == 0, built.stderr
     path = tmp_path / "d"
