@@ -101,6 +101,16 @@ def no_blame_on_pauses() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
+def same_signal_handlers() -> Iterator[None]:
+    """`serve` takes over these signals for good. If a test runs it in this process, later tests must not get them."""
+    numbers = [number for number in signal.Signals if number.name in ("SIGINT", "SIGTERM", "SIGHUP")]
+    handlers = {number: signal.getsignal(number) for number in numbers}
+    yield
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
+
+
+@pytest.fixture(autouse=True)
 def no_leaks(request: pytest.FixtureRequest) -> Iterator[None]:
     """Check that a test leaves no thread and no file descriptor behind, unless it has failed anyway."""
     failures = request.session.testsfailed
