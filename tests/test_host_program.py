@@ -22,7 +22,6 @@ ROOT = Path(__file__).parents[1]
 ALLOWED = {
     "atexit functions": "Exit",
     "pickling of replidict.errors._Internal": "Pickling",
-    "typing._*": "`typing`",
     "warning filter ignore Warning replidict.security.certificate_chain": "Warning filters",
 }
 """The changes that outlast a dict, each with its row in the table of stability.md."""
