@@ -1,12 +1,16 @@
-"""Records data below feature level 7 in `tests/compat/data/RELEASE/`. Run it once with a release, like `make.py`.
+"""Records data that later releases can't write, in `tests/compat/data/RELEASE/`. Run it once with a release, like
+`make.py`, and with the names of the recordings as arguments.
 
 `cluster` has the directories of three members that stopped at different log entries: `n2` early, `n1` after the last
-acknowledged write, and `n0` by a kill, with one more entry. Release 1.3.3 is held at level 5 for that.
+acknowledged write, and `n0` by a kill, with one more entry. Release 1.3.3 is held at level 5 for that. `cluster_at_7`
+is the same at level 7.
+
+`lone_at_7` has the directory, a backup and the archive of a single node that 2.0.0 has held at level 7.
 
 Only 1.3.3 makes the other two. `two_founders` is a cluster that has stayed at level 5, because its third founder never
 appeared. `second_keys` has a directory and a backup in which adapters' entries have their deadlines in second keys.
 
-Each cluster has a file `expected.json`, with its addresses, its level, and what the release itself found in the dict.
+The others have a file `expected.json`, with the level, what the release itself found in the dict, and any addresses.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ from make import ADDRESSES, VERSION, fill, held, pack
 
 import replidict
 
-IS_1_3_3 = VERSION == "1.3.3"
+MAX_LEVELS = {("1.3.3", "cluster"): 5, ("2.0.0", "cluster_at_7"): 7}
 TIMEOUT = 10**9
 """The timeout of the adapters' entries, in seconds."""
 
@@ -43,8 +47,9 @@ def open_members(root: Path, count: int, **arguments: Any) -> list[Any]:
 
 def fill_and_be_killed(root: Path) -> None:
     """Write through the leader, stop the members one after the other, and kill this process."""
-    arguments = {"options": replidict.Options(max_feature_level=5)} if IS_1_3_3 and root.name == "cluster" else {}
-    first, second, *others = open_members(root, 3 if root.name == "cluster" else 2, **arguments)
+    max_level = MAX_LEVELS.get((VERSION, root.name))
+    arguments = {"options": replidict.Options(max_feature_level=max_level)} if max_level else {}
+    first, second, *others = open_members(root, 2 if root.name == "two_founders" else 3, **arguments)
     first.wait_ready(30)
     time.sleep(3)  # the level rises
     first["early"] = 1
@@ -91,17 +96,29 @@ def store_with_second_keys(root: Path) -> None:
     cache._dict.close()
 
 
-def main() -> None:
+def store_alone_at_7(root: Path) -> None:
+    options = replidict.Options(max_feature_level=7)
+    with replidict.ReplicatedDict(root / "d", archive=root / "archive", options=options) as d:
+        fill(d)
+        d.backup(root / "backup.db")
+        (root / "expected.json").write_text(json.dumps({"level": d.status().feature_level, "content": held(d)}))
+
+
+def record(name: str) -> None:
     with tempfile.TemporaryDirectory() as temporary:
-        root = Path(temporary)
-        for name in ["cluster", "two_founders"] if IS_1_3_3 else ["cluster"]:
-            ended = subprocess.run([sys.executable, __file__, root / name], check=False)
+        root = Path(temporary, name)
+        if name == "second_keys":
+            store_with_second_keys(root)
+        elif name == "lone_at_7":
+            store_alone_at_7(root)
+        else:
+            ended = subprocess.run([sys.executable, __file__, "--be-killed", root], check=False)
             assert ended.returncode == -signal.SIGKILL
-            pack(name, root / name)
-        if IS_1_3_3:
-            store_with_second_keys(root / "second_keys")
-            pack("second_keys", root / "second_keys")
+        pack(name, root)
 
 
 if __name__ == "__main__":
-    main() if len(sys.argv) == 1 else fill_and_be_killed(Path(sys.argv[1]))
+    if sys.argv[1] == "--be-killed":
+        fill_and_be_killed(Path(sys.argv[2]))
+    for name in sys.argv[1:]:
+        record(name)
