@@ -6,8 +6,6 @@ So this module is outside the package, and defers running the package's `__init_
 PYTEST_DONT_REWRITE: without this marker, pytest warns if the module was imported before pytest started.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib.util import find_spec, module_from_spec
 

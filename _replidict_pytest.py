@@ -6,15 +6,13 @@ most of the package.
 PYTEST_DONT_REWRITE: without this marker, pytest warns if the module was imported before pytest started.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # pytest reads every attribute of a plugin, and so would run a lazy import
     from replidict.api.replicated_dict import ReplicatedDict
     from replidict.testing.cluster import Cluster
 

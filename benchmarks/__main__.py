@@ -1,7 +1,5 @@
 """Run benchmarks, print their tables and publish their figures: `python -m benchmarks [names...]`."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -6,8 +6,6 @@ One prefork worker with Celery's default settings runs tasks that do almost noth
 figure is the median of the rounds. It needs `redis-server` on the PATH, and takes about five minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json
@@ -57,7 +55,7 @@ PUBLISHED = [
     "`delay().get()`: log entries per task",
 ]
 
-Figures = dict[str, float]
+type Figures = dict[str, float]
 
 ROUND_TRIPS = 200
 

@@ -9,8 +9,6 @@ For a dict of 100 MB, it makes all the writes of a day on one node, and counts i
 It takes about five minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -8,8 +8,6 @@ flight, on average before and after the flood. Meanwhile a quiet program writes 
 two processors, and takes about seven minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -5,8 +5,6 @@ with an asynchronous iterator. What only one node of the cluster should do (here
 on one node at a time. If that node's machine dies, another node starts the task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -14,8 +14,6 @@ adapt the function that reads it. A `FanoutCache` has a cache in each of its fol
 All these sources contain pickles, so copy only from files that you trust.
 """
 
-from __future__ import annotations
-
 import dbm
 import pickle
 import sqlite3

@@ -7,8 +7,6 @@ end.
 This file starts, kills and compares the nodes. What they do with `ReplicatedDict` is in `demo_node.py`.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import signal

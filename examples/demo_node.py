@@ -12,8 +12,6 @@ commands:
 The process exits when its input ends, so no node survives a demo that was killed.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

@@ -5,8 +5,6 @@ for longer than its lease, and another process can acquire the lock. So the writ
 write is applied, the token must still be that of the holder; otherwise nothing is changed.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

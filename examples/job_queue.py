@@ -4,8 +4,6 @@ One command writes the result and removes the job. So a worker that was held up 
 writes nothing.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from itertools import islice

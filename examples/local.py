@@ -1,7 +1,5 @@
 """A cluster for trying things out: three nodes in this process. A real cluster has three machines."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

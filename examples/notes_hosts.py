@@ -4,8 +4,6 @@ is killed, and the others continue what a user and her agent have begun there.
     python examples/notes_hosts.py
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

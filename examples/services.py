@@ -5,8 +5,6 @@ all nodes when its ttl is over. If the process exits normally, that happens at o
 longer than the ttl, every living process is listed again afterwards.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -5,8 +5,6 @@ the few settings that must not be old, a transaction where several people edit, 
 when a setting changes.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

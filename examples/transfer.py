@@ -5,8 +5,6 @@ function read, `transact` calls it again, so no account is overdrawn. A transact
 misses money that is on its way. Amounts are `Decimal`, which `increment` adds exactly.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ Each process takes a block of numbers with one `increment`, and hands them out f
 block is never used. So the numbers of a process are unique and ascending, but have gaps.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator

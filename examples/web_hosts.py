@@ -5,8 +5,6 @@ another one takes over.
     python examples/web_hosts.py [WORKERS]
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -11,8 +11,6 @@ Add the credentials of the network, because the hosts are different machines.
 `web_hosts.py` does this for three hosts, and shows what happens when a worker is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Parses, normalizes and compares the addresses of nodes, and checks their ids."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import socket

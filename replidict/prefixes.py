@@ -1,7 +1,5 @@
 """Whether a prefix is complete, or also covers its neighbours, as `tenant/1` covers `tenant/12`."""
 
-from __future__ import annotations
-
 import unicodedata
 
 from replidict.errors import about_arguments

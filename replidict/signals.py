@@ -5,8 +5,6 @@ class, so only its traceback distinguishes it from the error of a codec or a soc
 these functions before it drops or wraps an exception.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from contextlib import suppress

@@ -1,10 +1,8 @@
 """What a node reports about itself, its members, programs, locks and tokens, and the sizes of prefixes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 
@@ -407,10 +405,7 @@ def busiest_first(programs: Iterable[ProgramInfo]) -> list[ProgramInfo]:
     return sorted(programs, key=lambda each: (-each.writes, -each.reads, each.name))
 
 
-Shown = TypeVar("Shown", Status, Member)
-
-
-def without_digest(shown: Shown) -> Shown:
+def without_digest[Shown: (Status, Member)](shown: Shown) -> Shown:
     """Return a status or a member without its digest, for the holder of an access token. From the digests before and
     after a write, the holder could work out a short value that it may not read."""
     return replace(shown, digest="")

@@ -1,7 +1,5 @@
 """Formats values, counts and foreign text for messages and `repr`, without converting huge ints to text."""
 
-from __future__ import annotations
-
 import reprlib
 from typing import Any, Final, override
 

@@ -1,7 +1,5 @@
 """Fixtures for all tests, and the check that no test leaves anything behind."""
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import os

@@ -1,8 +1,6 @@
 """The package is built as docs/internals/design.md says: a folder imports only from the layers below it, and
 there are no circular imports."""
 
-from __future__ import annotations
-
 import ast
 import pkgutil
 import re
@@ -12,7 +10,6 @@ from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 from types import ModuleType
-from typing import TypeVar
 
 import pytest
 
@@ -23,7 +20,6 @@ pytestmark = pytest.mark.slow
 ROOT = Path(replidict.__file__).parent
 TESTS = Path(__file__).parent
 
-Node = TypeVar("Node", bound=ast.AST)
 
 LAYERS = [
     ["__main__"],
@@ -88,7 +84,7 @@ PURE = {"errors", "runtime.crc", "runtime.gil", "runtime.long_work", "signals", 
 """What the state machine may import from `BASE`..."""
 
 COMPUTES = {
-    "__future__", "abc", "array", "bisect", "builtins", "collections", "copy", "dataclasses", "datetime", "decimal",
+    "abc", "array", "bisect", "builtins", "collections", "copy", "dataclasses", "datetime", "decimal",
     "enum", "functools", "hashlib", "heapq", "itertools", "json", "math", "msgspec", "numbers", "operator", "re",
     "struct", "sys", "traceback", "typing", "uuid", "zlib", "zoneinfo", "sortedcontainers",
     "zlib_ng", "_datetime", "types",
@@ -131,7 +127,7 @@ def walk(module: str) -> list[ast.AST]:
     return list(ast.walk(parse(module)))
 
 
-def nodes(module: str, kind: type[Node]) -> list[Node]:
+def nodes[Node: ast.AST](module: str, kind: type[Node]) -> list[Node]:
     """Return all nodes of this kind in a module's syntax tree."""
     return [node for node in walk(module) if isinstance(node, kind)]
 

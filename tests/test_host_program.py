@@ -1,8 +1,6 @@
 """replidict changes nothing in its host program but what docs/reference/stability.md lists. That includes what its
 dependencies do when it imports them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

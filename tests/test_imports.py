@@ -1,7 +1,5 @@
 """`import replidict` leaves out modules that most programs don't need. They are loaded on first use."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

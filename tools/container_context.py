@@ -1,7 +1,5 @@
 """Finds the files that a container engine gives to deploy/Containerfile, so that they can be checked without one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from pathlib import PurePosixPath

@@ -5,8 +5,6 @@ needs Debian and `gcc`, but not root, and changes nothing else. Packages that ar
 other compiled ones, such as cryptography, are missing.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import platform

@@ -3,8 +3,6 @@
 It takes five minutes. It needs Chromium, and a machine that is otherwise idle.
 """
 
-from __future__ import annotations
-
 import base64
 import signal
 import subprocess

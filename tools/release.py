@@ -9,8 +9,6 @@ built from the files that the container image's build gets.
 With `--this-python`, as in CI, the wheel is only tried on the running Python.
 """
 
-from __future__ import annotations
-
 import argparse
 import glob
 import os

@@ -6,8 +6,6 @@ The tests' imports are mapped to the present modules, and the adaptations in `re
 that fails runs again with warnings allowed. The command fails if it still fails, unless that file explains why.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import importlib

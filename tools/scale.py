@@ -4,8 +4,6 @@
 the machine or its load. Each row combines three runs with different seeds.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -4,8 +4,6 @@ This needs `micromamba`, which downloads Python, and Wine, which is installed au
 `apt-get`.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

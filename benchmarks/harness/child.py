@@ -4,8 +4,6 @@ It reads requests from stdin and writes answers to stdout, as lines of JSON; `su
 It exits as soon as its input is closed, so it can't outlive its parent.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

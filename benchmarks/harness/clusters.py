@@ -1,7 +1,5 @@
 """Clusters of the systems under test. Their members can be killed and restarted one by one."""
 
-from __future__ import annotations
-
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator

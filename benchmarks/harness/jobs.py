@@ -1,7 +1,5 @@
 """The jobs that a benchmark can give to a process under test."""
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import os

@@ -1,25 +1,21 @@
 """What all benchmarks of one run share: the directory, the duration, and the peers."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from benchmarks.harness.clusters import Cluster, cluster
 from benchmarks.harness.workload import Workload
 from benchmarks.reports.results import Caveat, Note, Row, Step
 from benchmarks.systems import diskcache, etcd, hashicorp, pysyncobj
 
-T = TypeVar("T")
-
 PEERS = ("etcd", "hashicorp/raft", "PySyncObj", "diskcache")
 
-Measured = Iterator[Row | Note | Step]
+type Measured = Iterator[Row | Note | Step]
 
 
 @dataclass(frozen=True)
@@ -32,7 +28,7 @@ class Settings:
     workload: Workload = field(default_factory=Workload)
     """What `latency` measures."""
 
-    def pick(self, full: T, quick: T) -> T:
+    def pick[T](self, full: T, quick: T) -> T:
         """Return `quick` in a quick run, otherwise `full`."""
         return quick if self.quick else full
 

@@ -1,7 +1,5 @@
 """The case that `latency` measures, and the flags that choose it."""
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import dataclass, replace
 from functools import partial

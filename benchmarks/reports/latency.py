@@ -1,7 +1,5 @@
 """Formats the table of `make bench`, which fits 80 columns."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from benchmarks.reports.page import number

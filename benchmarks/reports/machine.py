@@ -1,7 +1,5 @@
 """Describes the machine and the software that the figures of a run come from."""
 
-from __future__ import annotations
-
 import os
 import platform
 import sqlite3

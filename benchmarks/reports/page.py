@@ -5,8 +5,6 @@ replaced by the table that `tables.toml` defines under that name. The name `mach
 software.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Draws the latency and throughput of writes by number of threads, on the leader of three nodes."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Shows what a run is doing. It writes to stderr, so that stdout has only the results."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from time import monotonic

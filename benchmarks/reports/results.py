@@ -1,7 +1,5 @@
 """The results of a benchmark: rows of figures and notes, and the JSON file that keeps them."""
 
-from __future__ import annotations
-
 import json
 import re
 import statistics
@@ -111,7 +109,7 @@ class Result:
         }
 
 
-Saved = dict[str, dict[str, Any]]
+type Saved = dict[str, dict[str, Any]]
 """The content of a JSON file: `Result.as_json()` of each benchmark, by its name."""
 
 

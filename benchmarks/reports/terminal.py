@@ -1,7 +1,5 @@
 """Formats all figures of a benchmark for a terminal, within 120 columns."""
 
-from __future__ import annotations
-
 import textwrap
 from typing import NamedTuple
 

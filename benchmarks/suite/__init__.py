@@ -1,7 +1,5 @@
 """The benchmarks, in the order in which they run: the most important first. Each module measures one thing."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 from benchmarks.harness.benchmark import Benchmark

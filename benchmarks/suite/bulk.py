@@ -3,8 +3,6 @@
 Keys have 12 characters, and values 10 bytes. Each call is one transaction in etcd, and one command in PySyncObj.
 """
 
-from __future__ import annotations
-
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.settings import Measured, Settings, clients_of, with_batching
 from benchmarks.reports.results import Note, Row

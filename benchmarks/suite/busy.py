@@ -8,8 +8,6 @@ Beside one computing thread, a round trip waits 5 ms for the GIL once or twice, 
 the threads. In a run in which it waits only once, a write can take longer than a round trip.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -5,8 +5,6 @@ acquired and released. A job is put, taken and finished. A PUT comes from `http.
 connection that stays open. etcd has no increment, no edit and no queue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from functools import partial

@@ -4,8 +4,6 @@ Idle clients run in processes of 100, which compete with the nodes for the CPU. 
 disk, because a single sync can take hundreds of milliseconds, with or without a scan.
 """
 
-from __future__ import annotations
-
 import signal
 from contextlib import ExitStack
 from typing import Any

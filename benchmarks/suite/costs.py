@@ -1,7 +1,5 @@
 """Counts that hardly depend on the machine's load, so that a few percent of additional work or memory show."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What syncing to disk costs: `Options(durability="process")` compared with the default `"fsync"`."""
 
-from __future__ import annotations
-
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.settings import Measured, Settings, complaints, latency
 from benchmarks.reports.results import Row

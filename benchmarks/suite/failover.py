@@ -1,8 +1,6 @@
 """Measures how long writes fail after the leader was killed or has gone silent, and whether a short pause of the
 leader causes an election."""
 
-from __future__ import annotations
-
 import random
 import signal
 import statistics

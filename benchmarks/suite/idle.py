@@ -1,7 +1,5 @@
 """The CPU time that the nodes of an idle cluster use."""
 
-from __future__ import annotations
-
 import statistics
 import sys
 import time

@@ -1,7 +1,5 @@
 """A million keys: the time and memory they take, compared with a thousand keys."""
 
-from __future__ import annotations
-
 from tempfile import TemporaryDirectory
 from time import perf_counter
 

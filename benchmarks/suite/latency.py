@@ -3,8 +3,6 @@
 It uses the same processes and timing loops as `writes` and `reads`, so its figures can be compared with theirs.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

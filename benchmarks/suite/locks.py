@@ -3,8 +3,6 @@
 etcd uses its own lock service, with one lease per client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import pairwise
 

@@ -3,8 +3,6 @@
 With `get`, taking a job and finishing it are two writes. A worker finishes one job and takes the next in one write.
 """
 
-from __future__ import annotations
-
 import time
 
 from benchmarks.harness.benchmark import Benchmark

@@ -1,7 +1,5 @@
 """What a write costs if it evicts a key, and what setting a quota over a million keys does to a cluster."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from statistics import median
 from tempfile import TemporaryDirectory

@@ -4,8 +4,6 @@ Then local reads of a nested record. The keys and values are those of `writes`. 
 reading the clock.
 """
 
-from __future__ import annotations
-
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.clusters import Cluster
 from benchmarks.harness.settings import Measured, Settings, clients_of, complaints, in_microseconds, latency

@@ -1,7 +1,5 @@
 """How long a restarted node takes to answer the first local read, by the number of keys."""
 
-from __future__ import annotations
-
 from time import perf_counter
 
 from benchmarks.harness.benchmark import Benchmark

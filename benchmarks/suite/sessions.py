@@ -4,8 +4,6 @@ Each store is a single server on the same machine. Redis runs with its defaults,
 which syncs each write to disk as replidict does. The clients are threads of the benchmark's own process.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Sustained writes to random keys, by the number of keys in the dict."""
 
-from __future__ import annotations
-
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.settings import Measured, Settings, complaints, latency
 from benchmarks.reports.results import Caveat, Note, Row

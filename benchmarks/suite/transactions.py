@@ -4,8 +4,6 @@ Each transaction reads two numbers and moves 1 between them. After a conflict, i
 one transaction, and writes in a second one that compares revisions, and returns the new values after a conflict.
 """
 
-from __future__ import annotations
-
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.settings import Measured, Settings, complaints, latency
 from benchmarks.reports.results import Note, Row

@@ -1,7 +1,5 @@
 """What `usage` does to the writes of a leader with a million keys."""
 
-from __future__ import annotations
-
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.clusters import address_of, connected
 from benchmarks.harness.settings import Measured, Settings

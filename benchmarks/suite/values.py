@@ -3,8 +3,6 @@
 The values are text, because PySyncObj is many times slower with random bytes.
 """
 
-from __future__ import annotations
-
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.settings import Measured, Settings, complaints, latency, with_batching
 from benchmarks.reports.results import Row

@@ -1,8 +1,6 @@
 """Measures how soon a follower reports the leader's writes, what watchers cost a write, how fast a watcher reads, and
 how much memory a watcher takes that never reads."""
 
-from __future__ import annotations
-
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.settings import Measured, Settings, complaints, latency
 from benchmarks.reports.results import ANY, Note, Row

@@ -1,8 +1,6 @@
 """Latency and throughput of single writes by number of threads: on one node, and on the leader and a follower of
 three."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Any
 

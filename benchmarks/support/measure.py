@@ -1,18 +1,14 @@
 """The loops that time every system, and the percentiles of what they measure."""
 
-from __future__ import annotations
-
 import math
 import threading
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from itertools import cycle
 from time import perf_counter, sleep
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
-
-Operation = Callable[[str], object]
+type Operation = Callable[[str], object]
 
 MOST_ERRORS = 100
 """A thread gives up after more errors than this, because its figures would mean nothing."""
@@ -76,7 +72,7 @@ def run_threads(operation: Operation, keys: Sequence[Sequence[str]], seconds: fl
     return {**found, "errors": len(errors), "error": errors[0] if errors else None}
 
 
-def cycle_for(items: Sequence[T], seconds: float) -> Iterator[T]:
+def cycle_for[T](items: Sequence[T], seconds: float) -> Iterator[T]:
     """Yield the items over and over for `seconds`, but at least one."""
     deadline = perf_counter() + seconds
     for item in cycle(items):

@@ -1,7 +1,5 @@
 """Starts the processes under test, gives them jobs, and kills them."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -7,8 +7,6 @@ values: whatever a real write takes beyond this is their cost. Each follower is 
 benchmarks.systems.bare_replication PORT FILE`), which exits when its connection is closed.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket
@@ -28,7 +26,7 @@ MESSAGE_BYTES = 180
 KEEP = 500
 """How many rows to keep. Older rows are deleted, like old entries of a log."""
 
-Commit = Callable[[bytes], None]
+type Commit = Callable[[bytes], None]
 
 
 def commits_to(path: str) -> Commit:

@@ -1,7 +1,5 @@
 """Creates the client of a system by its name."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from benchmarks.systems.store import Store

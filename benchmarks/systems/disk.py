@@ -1,7 +1,5 @@
 """What this machine's disk needs for a durable write, with no system on top of it."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from contextlib import closing

@@ -4,8 +4,6 @@ replicated.
 By default (`synchronous=NORMAL`) it does not sync each write. With `full` it does, like replidict.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any

@@ -1,7 +1,5 @@
 """etcd as a system under test: a gRPC client of one member. `harness/clusters.py` starts the servers."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Callable, Iterable, Iterator

@@ -5,8 +5,6 @@ keeps several in flight from one thread, and decodes no answer. It speaks only a
 a request must be under 48 kB, and an answer under 64 kB.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ Generated code would need a matching release of protobuf; this only needs `grpci
 3's `rpc.proto`, `kv.proto` and `v3lock.proto`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 VARINT = 0

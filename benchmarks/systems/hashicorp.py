@@ -1,8 +1,6 @@
 """hashicorp/raft as a system under test: the Go program in `hashicorp_raft/`, built with the sources in `GOPATH` or
 in Debian's packages."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import shutil

@@ -5,8 +5,6 @@ It has no linearizable read. By default, a write takes 100 ms. No setting is the
 benchmarks run two, and the page shows the better one.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """replidict as a system under test."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import Future

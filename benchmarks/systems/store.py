@@ -1,10 +1,8 @@
 """The interface that the benchmarks use. Each system has an adapter, which adds as little as possible."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
-Value = bytes | str | dict[str, Any]
+type Value = bytes | str | dict[str, Any]
 
 
 class Store(Protocol):

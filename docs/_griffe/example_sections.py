@@ -1,7 +1,5 @@
 """For the reference: has griffe show the section "Example:" of a docstring as code, as it does with "Examples:"."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

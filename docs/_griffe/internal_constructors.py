@@ -1,7 +1,5 @@
 """For the reference: hides the constructors of locks, watches and the other objects that only a dict creates."""
 
-from __future__ import annotations
-
 import griffe
 
 

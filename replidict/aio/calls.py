@@ -1,8 +1,6 @@
 """Helpers for coroutines: `in_thread` runs a blocking function, and `Taking` is a call that works with both `await` and
 `async with`."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading
@@ -12,14 +10,13 @@ from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Self, TypeVar, override
+from typing import TYPE_CHECKING, Any, Self, override
 
-from replidict.local_copy.waiting import Returned
 from replidict.runtime.cancellation import Cancellation
 from replidict.runtime.threads import OWN_THREADS
 
 
-async def in_thread(
+async def in_thread[Returned](
     function: Callable[[], Returned], *, cancellable: bool = False, only_reads: bool = False
 ) -> Returned:
     """Run a blocking function in a dedicated thread, and return its result.
@@ -107,10 +104,7 @@ class AsyncClosing:
         await self.close()
 
 
-Taken = TypeVar("Taken", bound=AbstractAsyncContextManager[Any])
-
-
-class Taking(Coroutine[Any, Any, Taken]):
+class Taking[Taken: AbstractAsyncContextManager[Any]](Coroutine[Any, Any, Taken]):
     """A request for a lease, a job or the like. Both `await` and `async with` send the request and return its result.
     At the end of the block, `async with` also revokes the lease or finishes the job. The request is a coroutine, so
     `asyncio.create_task` accepts it, too."""

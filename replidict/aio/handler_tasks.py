@@ -4,8 +4,6 @@ asyncio passes a task's `SystemExit` to whoever runs the loop, so the worker can
 implicitly, as in `gather`. Only a task factory can wrap all of those.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
@@ -15,7 +13,7 @@ from typing import Any
 
 from replidict.api.workers import EXIT_HINT
 
-IsContained = Callable[[BaseException], bool]
+type IsContained = Callable[[BaseException], bool]
 
 in_handler: ContextVar[IsContained | None] = ContextVar("replidict.in_handler", default=None)
 """In a handler and its tasks, the function that says whether an error only ends the attempt."""

@@ -2,8 +2,6 @@
 cluster at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

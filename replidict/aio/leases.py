@@ -1,7 +1,5 @@
 """`Lease`: a lease with coroutine methods."""
 
-from __future__ import annotations
-
 from typing import Self
 
 from replidict.aio.waiting import Driver

@@ -1,7 +1,5 @@
 """`Listener`: calls or awaits a function for each change, in a task."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from inspect import isawaitable

@@ -1,7 +1,5 @@
 """`Lock`: locks and semaphores with coroutine methods."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from typing import override

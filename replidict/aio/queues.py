@@ -1,19 +1,17 @@
 """`Stream` and `Queue` for asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import datetime
 from functools import partial
-from typing import Any, Generic, Protocol, Self, overload, override
+from typing import Any, Protocol, Self, overload, override
 
 from replidict.aio.calls import Taking
 from replidict.aio.schedules import Schedule
 from replidict.aio.waiting import Driver
 from replidict.aio.watch import WaitingIterator
 from replidict.aio.workers import Worker
-from replidict.api.core import DictCore, HasCore, V
+from replidict.api.core import DictCore, HasCore
 from replidict.api.locks import Held
 from replidict.api.queues import BaseJob, BaseQueue
 from replidict.api.scheduling.due_times import DueTimes, Zone
@@ -29,7 +27,7 @@ from replidict.messages.queries import ReadEntries
 from replidict.options import Seconds
 
 
-class HasDriver(HasCore[V], Protocol[V]):
+class HasDriver[V = Any](HasCore[V], Protocol):
     """An `AsyncDict`, or an object that belongs to one."""
 
     _driver: Driver
@@ -38,7 +36,7 @@ class HasDriver(HasCore[V], Protocol[V]):
 # -- streams ----------------------------------------------------------------------------------------------------------
 
 
-class Stream(BaseStream[V]):
+class Stream[V = Any](BaseStream[V]):
     """A stream. Like `replidict.Stream`, but `append` and `destroy` must be awaited, except for `append(value, t)`,
     and `follow` returns an asynchronous iterator."""
 
@@ -91,7 +89,7 @@ class Stream(BaseStream[V]):
         return Following(self, self._prefix, after_of(after))
 
 
-class _Placeholder(EntryReader[V]):
+class _Placeholder[V = Any](EntryReader[V]):
     """Stands in for a follower's reader until the copy can be read. It can only be closed."""
 
     @override
@@ -102,7 +100,7 @@ class _Placeholder(EntryReader[V]):
         self._copy.call(do_nothing)  # an attached process connects at its first call
 
 
-class Following(WaitingIterator[Entry[V]], Generic[V]):
+class Following[V = Any](WaitingIterator[Entry[V]]):
     """An asynchronous iterator over the entries of a stream, as returned by `Stream.follow`.
 
     Only one task at a time may use it, but `close` is thread-safe.
@@ -177,7 +175,7 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
 # -- queues -----------------------------------------------------------------------------------------------------------
 
 
-class Job(BaseJob[V]):
+class Job[V = Any](BaseJob[V]):
     """A job. Like `replidict.Job`, but `done`, `give_back` and `fail` must be awaited, except for `done(t)`.
 
     `lost` is a `threading.Event`, so `lost.wait()` would block the event loop. Use `await job.wait_lost()` instead.
@@ -247,7 +245,7 @@ class Job(BaseJob[V]):
                 raise
 
 
-class Queue(BaseQueue[V]):
+class Queue[V = Any](BaseQueue[V]):
     """A queue of jobs. Like `replidict.Queue`, but `put`, `get`, `retry`, `cancel` and `destroy` must be awaited,
     except for `put(value, t)`.
 

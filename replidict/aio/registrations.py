@@ -1,15 +1,14 @@
 """`Registration`: a registration with coroutine methods."""
 
-from __future__ import annotations
+from typing import Any
 
 from replidict.aio.calls import AsyncClosing
 from replidict.aio.waiting import Driver
-from replidict.api.core import V
 from replidict.api.registrations import BaseRegistration
 from replidict.options import Seconds
 
 
-class Registration(BaseRegistration[V], AsyncClosing):
+class Registration[V = Any](BaseRegistration[V], AsyncClosing):
     """A key that exists for as long as this process lives. Like `replidict.Registration`, but `update` and `close` are
     coroutines and the context manager is asynchronous.
 

@@ -1,7 +1,5 @@
 """`Schedule`: puts a job into a queue at each due time, from a task."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import datetime
 from inspect import isawaitable

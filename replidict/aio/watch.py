@@ -1,14 +1,11 @@
 """`Watch`: an asynchronous iterator over the changes to a dict."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Hashable
 from typing import Any, Self, override
 
 from replidict.aio.waiting import Driver, TaskWaiter
-from replidict.api.core import K, V
-from replidict.api.watch import BaseIterator, BaseWatch, Change, ChangeReader, Given, Reader
+from replidict.api.watch import BaseIterator, BaseWatch, Change, ChangeReader, Reader
 from replidict.errors import ClosedError
 from replidict.options import Seconds
 
@@ -17,7 +14,7 @@ AT_ONCE = 32
 something to read."""
 
 
-class WaitingIterator(BaseIterator[Given]):
+class WaitingIterator[Given](BaseIterator[Given]):
     """The base class of `Watch` and `Following`. An instance is closed when it is garbage-collected."""
 
     _waiter: TaskWaiter
@@ -67,7 +64,7 @@ class WaitingIterator(BaseIterator[Given]):
             reader.close()
 
 
-class Watch(BaseWatch[K, V], WaitingIterator[Change[K, V]]):
+class Watch[K: Hashable = Any, V = Any](BaseWatch[K, V], WaitingIterator[Change[K, V]]):
     """An asynchronous iterator over the changes to a dict, returned by `AsyncDict.watch`.
 
     Only one task at a time may use a watch, but `close` is thread-safe. A watch is closed when it is garbage-collected.

@@ -1,7 +1,5 @@
 """`Worker`, which runs the jobs of a queue in tasks. `api.workers` describes how workers work."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress

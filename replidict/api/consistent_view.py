@@ -3,11 +3,10 @@
 It wraps the dict, so that the dict's own plain reads pay nothing for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import (
     Callable,
     Collection,
+    Hashable,
     ItemsView,
     Iterable,
     Iterator,
@@ -18,19 +17,16 @@ from collections.abc import (
     Set,
     ValuesView,
 )
-from typing import TYPE_CHECKING, Any, Generic, overload, override
+from typing import Any, overload, override
 
-from replidict.api.core import ABSENT, D, DictCore, DictOperators, FixedSettings, K, T, Unpicklable, V
+from replidict.api.core import ABSENT, DictCore, DictOperators, FixedSettings, Pairs, Unpicklable
 from replidict.messages.effects import Row
 from replidict.messages.queries import Find
 from replidict.options import Seconds
 from replidict.text import without_contents
 
-if TYPE_CHECKING:
-    from replidict.api.core import Pairs
 
-
-class ConsistentView(FixedSettings, Unpicklable, DictOperators[K, V], Reversible[K], Generic[K, V]):
+class ConsistentView[K: Hashable = Any, V = Any](FixedSettings, Unpicklable, DictOperators[K, V], Reversible[K]):
     """A mapping with the contents of a dict, whose reads first wait until this node is recent enough.
     `ReplicatedDict.with_consistency` returns it.
 
@@ -122,7 +118,7 @@ class ConsistentView(FixedSettings, Unpicklable, DictOperators[K, V], Reversible
     @overload
     def get(self, key: K, /) -> V | None: ...
     @overload
-    def get(self, key: K, default: V | D) -> V | D: ...
+    def get[D](self, key: K, default: V | D) -> V | D: ...
     @override
     def get(self, key: K, default: Any = None) -> Any:
         """Return the value of a key, or `default`.
@@ -210,7 +206,7 @@ class ConsistentView(FixedSettings, Unpicklable, DictOperators[K, V], Reversible
     @overload
     def pop(self, key: K, /) -> V: ...
     @overload
-    def pop(self, key: K, /, default: V | D) -> V | D: ...
+    def pop[D](self, key: K, /, default: V | D) -> V | D: ...
     @override
     def pop(self, key: K, /, default: Any = ABSENT) -> Any:
         """Remove a key and return its value.
@@ -238,7 +234,7 @@ class ConsistentView(FixedSettings, Unpicklable, DictOperators[K, V], Reversible
         return self._dict.popitem()
 
     @overload
-    def setdefault(self: ConsistentView[K, D | None], key: K, default: None = None) -> D | None: ...
+    def setdefault[D](self: ConsistentView[K, D | None], key: K, default: None = None) -> D | None: ...
     @overload
     def setdefault(self, key: K, default: V) -> V: ...
     @override
@@ -284,7 +280,7 @@ class ConsistentView(FixedSettings, Unpicklable, DictOperators[K, V], Reversible
         self._dict.clear()
 
 
-class _CatchingUp(MappingView, Generic[T]):
+class _CatchingUp[T](MappingView):
     """The keys, values or pairs of a `ConsistentView`. `current` catches up, and returns those of the dict."""
 
     __sentry_repr__ = without_contents
@@ -309,7 +305,7 @@ class _CatchingUp(MappingView, Generic[T]):
         return f"{type(self).__name__}({self._mapping})"
 
 
-class _CatchingUpSet(_CatchingUp[T]):
+class _CatchingUpSet[T](_CatchingUp[T]):
     """Replaces those operations of `Set` that would catch up for each element of the other operand."""
 
     _current: Callable[[], Set[T]]
@@ -330,13 +326,13 @@ class _CatchingUpSet(_CatchingUp[T]):
         return self._current().isdisjoint(other)
 
 
-class ConsistentKeys(_CatchingUpSet[T], KeysView[T]):
+class ConsistentKeys[T](_CatchingUpSet[T], KeysView[T]):
     """What `ConsistentView.keys` returns."""
 
 
-class ConsistentItems(_CatchingUpSet[tuple[T, D]], ItemsView[T, D]):
+class ConsistentItems[T, D](_CatchingUpSet[tuple[T, D]], ItemsView[T, D]):
     """What `ConsistentView.items` returns."""
 
 
-class ConsistentValues(_CatchingUp[T], ValuesView[T]):
+class ConsistentValues[T](_CatchingUp[T], ValuesView[T]):
     """What `ConsistentView.values` returns."""

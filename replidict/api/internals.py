@@ -1,15 +1,13 @@
 """Internal features of a dict that the `replidict` command, `replidict.http` and `replidict.testing` need."""
 
-from __future__ import annotations
-
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from replidict.api.core import DictCore, K, V
+from replidict.api.core import DictCore
 from replidict.api.replicated_dict import ReplicatedDict, SubDict
 from replidict.api.scheduling.records import decode_record, describe_schedule, records_of
 from replidict.calls.usage import prepare_usage
@@ -27,7 +25,7 @@ from replidict.status import Usage
 from replidict.text import brief
 
 
-def core_of(d: ReplicatedDict[K, V]) -> DictCore[K, V]:
+def core_of[K: Hashable, V](d: ReplicatedDict[K, V]) -> DictCore[K, V]:
     """Return the core of a dict."""
     return d._core
 

@@ -10,8 +10,6 @@ Rules:
    The call still retries, because a later run may not repeat the write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from typing import Any, Self
 

@@ -1,7 +1,5 @@
 """`Commit` sends the checks and writes of a transaction as one command."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from functools import partial
 from typing import Any

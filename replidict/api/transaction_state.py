@@ -8,10 +8,8 @@ Rules:
 3. A key that was only written is not checked. A key that was found absent must still be absent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 from sortedcontainers import SortedDict
 
@@ -35,8 +33,8 @@ from replidict.fsm.values.equality import canonical_key
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.waiting import Steps, Waiter
 
-Store: TypeAlias = cmd.Put | cmd.Increment | cmd.Rewrite | cmd.Expiring
-OwnWrite: TypeAlias = Store | cmd.Delete
+type Store = cmd.Put | cmd.Increment | cmd.Rewrite | cmd.Expiring
+type OwnWrite = Store | cmd.Delete
 
 
 class KeyWrites:

@@ -4,8 +4,6 @@ its node, which uses the same functions.
 A *series* is a stream or a queue: the numbered entries under one prefix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

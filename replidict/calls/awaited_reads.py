@@ -1,8 +1,6 @@
 """Handles a plain read of an `AsyncDict` that has to ask the node, which would block the event loop. Such a read raises
 an error, except inside `AsyncDict.read`, which awaits the answer and then runs the read again."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 
@@ -11,7 +9,7 @@ from replidict.calls.token_answers import check_query
 from replidict.errors import ReadTimeout, ReplidictError
 from replidict.fsm.values.codec import decode_key
 from replidict.local_copy.dict_copy import DictCopy
-from replidict.local_copy.waiting import Returned, Steps, Waiter
+from replidict.local_copy.waiting import Steps, Waiter
 from replidict.messages import queries
 from replidict.messages.effects import Answer
 from replidict.text import brief
@@ -48,7 +46,7 @@ def ask_without_waiting(copy: DictCopy, query: queries.Query, seconds: float | N
     raise ReplidictError(f"{problem}, and asking the node would block the event loop: use {instead}, or change copy=")
 
 
-def repeat_with_answers(waiter: Waiter, function: Callable[[], Returned], seconds: float) -> Steps[Returned]:
+def repeat_with_answers[Returned](waiter: Waiter, function: Callable[[], Returned], seconds: float) -> Steps[Returned]:
     """Call a function. Each time that it needs the node, wait for the answer and call the function again."""
     copy = waiter.copy
     answers = Answers()

@@ -1,7 +1,5 @@
 """Encodes the keys and values of a call within the size limits, and splits many of them into commands."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A *series* is a stream or a queue: the numbered entries under one prefix.
 """
 
-from __future__ import annotations
-
 import copy as copying
 import heapq
 from typing import get_args

@@ -1,7 +1,5 @@
 """Turns the exception that ended an attempt into the text that is stored with the job."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

@@ -9,8 +9,6 @@ Rules:
 2. Otherwise, the result is remembered and checked at the end, because a coroutine's body can't wait for the node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Mapping
 from contextlib import suppress
 from typing import override

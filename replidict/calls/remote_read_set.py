@@ -9,8 +9,6 @@ Rules:
    If a copied key that it had read has changed meanwhile, the answer is of no use. That counts as a conflict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Mapping
 from contextlib import suppress
 from typing import Any, override

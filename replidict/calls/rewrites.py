@@ -10,11 +10,9 @@ Rules:
 4. An expiry is no change: it is the effect of the write that has set the ttl.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Set
 from contextlib import closing
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from replidict.calls.answers import ask_query
 from replidict.errors import HistoryLost, ReadTimeout
@@ -46,7 +44,7 @@ class Archives(Protocol):
         """Report changes, and return the revision up to which none is missing."""
 
 
-OpenArchives: TypeAlias = Callable[[Set[Hashable], Callable[[KeyChange], None]], Archives]
+type OpenArchives = Callable[[Set[Hashable], Callable[[KeyChange], None]], Archives]
 """Is called with the keys in question, and with the function to which their changes are reported."""
 
 

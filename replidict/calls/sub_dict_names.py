@@ -4,16 +4,11 @@ They have the sub-dict's prefix, as its keys do. Before feature level 8, all sub
 cluster below that level may still have programs that use them so, and no lock with an added prefix is granted there.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TypeVar
 
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.locks import PREFIX_LEVEL
 from replidict.status import LockInfo, TokenInfo
-
-Named = TypeVar("Named", LockInfo, TokenInfo)
 
 
 def added_prefix(prefix: str, name: str) -> str:
@@ -27,7 +22,7 @@ def shares_names(copy: DictCopy) -> bool:
     return copy.feature_level.current < PREFIX_LEVEL
 
 
-def as_listed(prefix: str, info: Named) -> Named:
+def as_listed[Named: (LockInfo, TokenInfo)](prefix: str, info: Named) -> Named:
     """Remove a sub-dict's prefix from a name, unless the rest would name something else, or nothing."""
     rest = info.name.removeprefix(prefix)
     return replace(info, name=rest) if rest and added_prefix(prefix, rest) else info

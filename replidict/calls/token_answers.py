@@ -9,8 +9,6 @@ Rules:
    could otherwise take the number of another program's next lease.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """`replidict bench`: measures the throughput and latency of a running cluster."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time

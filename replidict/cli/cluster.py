@@ -1,7 +1,5 @@
 """Commands for a live cluster: `status`, `members`, `add`, `remove`, `transfer`, `locks` and `break-lock`."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress

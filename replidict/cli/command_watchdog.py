@@ -12,8 +12,6 @@ Rules:
 3. The reports are ("ready", 0), ("started", the command's id), ("failed", errno) and ("changed", a wait status).
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

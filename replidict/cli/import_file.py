@@ -1,7 +1,5 @@
 """The command `import`. It reads and checks the whole file before it writes the first key."""
 
-from __future__ import annotations
-
 import io
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """The command `jobs`, which lists queues and their jobs, and retries or cancels a job."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Literal, get_args
 

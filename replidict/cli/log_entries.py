@@ -1,9 +1,7 @@
 """Describes log entries in words, for `replidict inspect`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -13,8 +11,6 @@ from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import DEFAULT_CODEC, decode_key
 from replidict.fsm.values.printing import literal
 from replidict.text import noun_for
-
-T = TypeVar("T")
 
 SHOWN = 3
 """At most this many writes are shown for each log entry, and at most this many keys for each write."""
@@ -85,7 +81,7 @@ def _conditions(transaction: cmd.Transact) -> list[str]:
     return conditions
 
 
-def _first_few(items: Sequence[T], words: Callable[[T], str], between: str = ", ") -> str:
+def _first_few[T](items: Sequence[T], words: Callable[[T], str], between: str = ", ") -> str:
     more = len(items) - SHOWN
     return between.join(map(words, items[:SHOWN])) + (f"{between}and {more} more" if more > 0 else "")
 

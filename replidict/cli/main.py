@@ -1,7 +1,5 @@
 """The command group `replidict`."""
 
-from __future__ import annotations
-
 import gc
 import os
 import re

@@ -4,8 +4,6 @@ Libraries such as dateutil guess what `03.45` or `01/02` means. A wrong guess re
 accepts only forms that have one meaning.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 import time

@@ -1,7 +1,5 @@
 """The options that several commands share: `--node`, `--timeout`, and credentials."""
 
-from __future__ import annotations
-
 import functools
 import math
 import os
@@ -10,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, override
+from typing import Any, NotRequired, TypedDict, override
 
 import click
 from click.core import ParameterSource
@@ -28,10 +26,8 @@ from replidict.security.secrets import Secret, read_secret, token_text
 from replidict.security.tls import TLS
 from replidict.security.tokens import PREFIX, parse_token
 from replidict.text import printable
-
-if TYPE_CHECKING:
-    from replidict.api.replicated_dict import ReplicatedDict
-    from replidict.cli.local_node import LocalNode
+lazy from replidict.api.replicated_dict import ReplicatedDict
+lazy from replidict.cli.local_node import LocalNode
 
 
 class _Path(click.Path):

@@ -16,8 +16,6 @@ Rules:
 4. If Ctrl-Z or the terminal stops the command, this process stops too, so that the shell notices.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import shutil

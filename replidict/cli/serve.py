@@ -8,8 +8,6 @@ Rules:
    `replidict[serve]`.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Prints the long answer of a node without ever making the node wait for a slow reader."""
 
-from __future__ import annotations
-
 import os
 import select
 import shutil

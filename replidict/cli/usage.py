@@ -1,7 +1,5 @@
 """The commands that show who uses what: `usage` and `clients`."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -9,8 +9,6 @@ Rules:
    provided that the node keeps sending its status. A healthy node sends it once a second.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

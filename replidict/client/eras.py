@@ -13,8 +13,6 @@ Rules:
 3. Ids come from the system's randomness, because twins also have the same counters and seeds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 GAP = 3.0

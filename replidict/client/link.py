@@ -12,8 +12,6 @@ Rules:
    the copy's last entry is from another term than its own (see `node.serving.copy_feed`). Either way, the copy stops.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import socket
@@ -21,7 +19,7 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from math import inf
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -38,10 +36,6 @@ from replidict.status import Status
 from replidict.text import printable
 from replidict.transport.framing import FrameConnection, WireError
 from replidict.version import LEVEL, level_too_low
-
-Body = TypeVar("Body", bytes, bytearray)
-Decoded = TypeVar("Decoded")
-Asked = TypeVar("Asked", bound=msg.Request | msg.AskIndex)
 
 
 class LinkedCopy(Protocol):
@@ -229,7 +223,7 @@ class NodeLink(ABC):
         index = self.last_applied
         return index, self._machine.term_ids.at(index)
 
-    def request(
+    def request[Asked: msg.Request | msg.AskIndex](
         self,
         make_message: Callable[[int], Asked],
         answer: Callable[[msg.Reply | None], None],
@@ -394,7 +388,7 @@ def program_name() -> str:
     return printable(f"{socket.gethostname()}:{os.getpid()} {program}")
 
 
-def decode_with(decode: Callable[[Body], Decoded], body: Body) -> Decoded:
+def decode_with[Body: (bytes, bytearray), Decoded](decode: Callable[[Body], Decoded], body: Body) -> Decoded:
     """Decode a message from the node. Raises `WireError` if it is invalid."""
     try:
         return decode(body)

@@ -1,8 +1,6 @@
 """The link of an attached process: a Unix socket to a node on the same machine. The two share a clock. When the node
 process ends, `node.sharing.attached_runner` starts another one."""
 
-from __future__ import annotations
-
 import os
 import random
 import socket

@@ -20,8 +20,6 @@ Rules:
    waits for a change of the members.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable, Sequence

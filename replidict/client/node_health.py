@@ -10,8 +10,6 @@ Rules:
    the node doesn't count as lag.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from replidict.messages import copy_messages as msg

@@ -19,8 +19,6 @@ Rules:
 `tests/client/situations.py` has a table of situations and their verdicts.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Hashable
 from math import inf

@@ -6,8 +6,6 @@ Rules:
 2. If the connection is lost, unanswered reads are sent again, until their callers' timeouts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import override

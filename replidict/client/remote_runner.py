@@ -3,8 +3,6 @@
 A forked child makes its own connection and copy. Locks and leases stay with the parent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import override
 

@@ -9,8 +9,6 @@ Rules:
    catches up, because the node's history may be longer.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import groupby

@@ -4,8 +4,6 @@ The process takes a step at least once per interval. If a step comes later than 
 end of the interval until the step.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from typing import NamedTuple

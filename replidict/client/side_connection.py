@@ -5,8 +5,6 @@ of that queue is in the buffers of the operating systems, where nothing can over
 while answers on the main one are overdue. Its messages may be lost, so their senders repeat them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -4,8 +4,6 @@ A move to another node would make such a transfer start over, so `node_judge` wa
 that follow each other quickly are not one transfer: a move loses little of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from math import inf
 from typing import NamedTuple

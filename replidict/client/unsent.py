@@ -2,12 +2,9 @@
 
 from collections import deque
 from collections.abc import Callable
-from typing import TypeVar
-
-Element = TypeVar("Element")
 
 
-def keep_only(queue: deque[Element], is_needed: Callable[[Element], bool]) -> None:
+def keep_only[Element](queue: deque[Element], is_needed: Callable[[Element], bool]) -> None:
     """Remove the elements that are not needed, and keep the others in order. Other threads may append meanwhile."""
     elements = [queue.popleft() for _ in range(len(queue))]
     queue.extendleft(filter(is_needed, reversed(elements)))

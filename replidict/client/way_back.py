@@ -12,8 +12,6 @@ Rules:
    copy must also have reached the index at which the node passed, because the node's history may begin there.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from functools import partial

@@ -3,13 +3,11 @@
 Keys may be secrets, such as session ids, and frameworks write every error to their logs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from replidict import AccessDenied, DecodingError, EncodingError, NotCommitted, OutcomeUnknown
 from replidict.api.for_adapters.settings import redacted
@@ -17,14 +15,12 @@ from replidict.contrib.entries import without_key
 from replidict.contrib.opened import Opener, token_has_ended
 from replidict.errors import MissingRight, TooLarge
 
-Method = TypeVar("Method", bound=Callable[..., Any])
-
 
 class _Adapter(Protocol):
     _opener: Opener
 
 
-def guarded(method: Method) -> Method:
+def guarded[Method: Callable[..., Any]](method: Method) -> Method:
     """Decorate a method of an adapter, which may be a coroutine function, so that its errors show no keys.
 
     If the token is revoked or narrowed during the call, the method runs once more on a new connection. So it must not

@@ -1,7 +1,5 @@
 """A backend for Flask-Caching: `CACHE_TYPE = "replidict.contrib.flask_caching.ReplidictCache"`."""
 
-from __future__ import annotations
-
 from typing import Any, Self, override
 from urllib.parse import quote
 

@@ -9,14 +9,12 @@ Rules:
 3. An entry has expired as soon as either the cluster's clock or the wall clock says so (see `entries`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import json
 import os
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, override
+from typing import Any, override
 from urllib.parse import quote, unquote
 
 from key_value.aio.errors import SerializationError
@@ -40,9 +38,7 @@ from replidict.contrib.old_deadlines import DEADLINES
 from replidict.contrib.opened import opener
 from replidict.contrib.settings import dict_and_settings
 from replidict.runtime.error_reports import hiding_credentials
-
-if TYPE_CHECKING:
-    from replidict.aio import AsyncDict
+lazy from replidict.aio import AsyncDict
 
 
 class ReplidictStore(

@@ -1,8 +1,6 @@
 """Lets adapters accept keys of any length, as the backends of their libraries do. Keys often come from a request, so
 one that is too long must not make the adapter fail."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

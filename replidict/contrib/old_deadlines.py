@@ -5,8 +5,6 @@ Such an entry has only a `ttl`. Its deadline, a Unix time in milliseconds, is th
 session that is overdue would be valid again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -5,8 +5,6 @@ have a ttl, and only Patroni's own loop renews them. A lease would be renewed by
 hung.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import threading
@@ -17,7 +15,7 @@ from contextlib import suppress
 from math import inf
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Literal, TypeVar, override
+from typing import Any, Literal, override
 
 import patroni.daemon
 import patroni.dcs
@@ -56,11 +54,10 @@ from replidict.runtime.systemd import notify
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
-Dict = ReplicatedDict[str, str]
+type Dict = ReplicatedDict[str, str]
 
-TimeLeft = Callable[[], float]
+type TimeLeft = Callable[[], float]
 """Returns how many seconds a call has left."""
 
 
@@ -130,7 +127,7 @@ class ReplidictDCS(AbstractDCS):
         finally:
             self._opening.release()
 
-    def _call(self, function: Callable[[Dict, TimeLeft], T], timeout: float | None = None) -> T:
+    def _call[T](self, function: Callable[[Dict, TimeLeft], T], timeout: float | None = None) -> T:
         """Call a function with the dict, and turn its errors into `DCSError`. All steps share one deadline, because a
         primary has to demote itself before its leader key expires."""
         time_left = _countdown(self._retry_timeout if timeout is None else timeout)
@@ -144,7 +141,7 @@ class ReplidictDCS(AbstractDCS):
         self._has_failed = False
         return result
 
-    def _try(self, function: Callable[[Dict, TimeLeft], T], timeout: float = inf) -> T | Literal[False]:
+    def _try[T](self, function: Callable[[Dict, TimeLeft], T], timeout: float = inf) -> T | Literal[False]:
         """Make a write with `_call`. If it fails, return False in the Patroni daemon, and raise `DCSError` in the
         command `patronictl`.
 
@@ -219,7 +216,7 @@ class ReplidictDCS(AbstractDCS):
     def _cluster_of(self, keys: Mapping[str, Versioned[str]]) -> Cluster:
         """Parse the keys of one PostgreSQL cluster. Their revisions serve as Patroni's versions."""
 
-        def parsed(name: str, parse: Callable[[int, str], T]) -> T | None:
+        def parsed[T](name: str, parse: Callable[[int, str], T]) -> T | None:
             return parse(keys[name].revision, keys[name].value) if name in keys else None
 
         members = self._members_in(keys)

@@ -1,7 +1,5 @@
 """The section `replidict:` of patroni.yml, and the environment variables that override it."""
 
-from __future__ import annotations
-
 import os
 import re
 import tempfile

@@ -4,8 +4,6 @@ Patroni starts PostgreSQL through `multiprocessing`, whose new interpreter impor
 importing this module must start nothing. It must also work without Patroni, to tell the user what to install.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import sys

@@ -4,8 +4,6 @@
 contains a key of the dict, but the prefix of each queue and quota is a label.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Sets the evicting quota for an adapter's `max_bytes`. If that is not allowed, logs the command that sets it."""
 
-from __future__ import annotations
-
 import logging
 import shlex
 from typing import Any

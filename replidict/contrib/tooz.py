@@ -12,8 +12,6 @@ Rules:
    memberships.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import functools
 import os
@@ -22,7 +20,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, ParamSpec, TypeVar, override
+from typing import Any, override
 from urllib.parse import parse_qs, quote, unquote_to_bytes
 
 import tooz
@@ -61,12 +59,10 @@ NAME_MAX = 1000
 CONFIRM_TIMEOUT = 2.0
 """How long `is_still_owner` waits for a majority, in seconds: long enough to elect a new leader."""
 
-P = ParamSpec("P")
-Answer = TypeVar("Answer")
-Capabilities = dict[str, Any]
+type Capabilities = dict[str, Any]
 
 
-def _as_async_result(call: Callable[P, Answer]) -> Callable[P, CoordAsyncResult[Answer]]:
+def _as_async_result[**P, Answer](call: Callable[P, Answer]) -> Callable[P, CoordAsyncResult[Answer]]:
     """Make a method return its result or error as a `CoordAsyncResult`. The method still runs synchronously, so calls
     take effect in order."""
 

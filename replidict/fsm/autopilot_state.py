@@ -1,17 +1,15 @@
 """The part of a configuration that only a cluster with `discover` has (see `raft.policy.autopilot`)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import msgspec
 
-_Name = Annotated[str, msgspec.Meta(max_length=300)]
-_Count = Annotated[int, msgspec.Meta(ge=1, lt=2**62)]
+type _Name = Annotated[str, msgspec.Meta(max_length=300)]
+type _Count = Annotated[int, msgspec.Meta(ge=1, lt=2**62)]
 _AT_MOST = msgspec.Meta(max_length=1000)
 
-Action = Literal["promoted", "demoted", "forgotten", "returned", "replaced", "voter_count"]
+type Action = Literal["promoted", "demoted", "forgotten", "returned", "replaced", "voter_count"]
 
 
 @dataclass(frozen=True)

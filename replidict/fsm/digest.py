@@ -13,8 +13,6 @@ Rules:
 4. The error messages of refused operations are not hashed, because releases may word them differently.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2b

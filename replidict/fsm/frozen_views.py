@@ -1,7 +1,5 @@
 """Point-in-time views of a map that goes on changing, for readers that can't wait for a copy (see `key_map`)."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Hashable, ItemsView, Iterable, Iterator, Mapping
 from heapq import merge

@@ -1,11 +1,7 @@
 """`KeyRange`: a range of str keys, such as all keys with a prefix, or one page of a scan."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
-from typing import NamedTuple, TypeVar
-
-Value = TypeVar("Value")
+from typing import NamedTuple
 
 LAST = "\U0010ffff"
 
@@ -53,7 +49,7 @@ def common_prefix(*texts: str) -> str:
     return first
 
 
-class ByPrefix(dict[str, Value]):
+class ByPrefix[Value](dict[str, Value]):
     """A dict keyed by prefixes, which quickly finds those that a key begins with. Add prefixes only with `add`."""
 
     _lengths = frozenset[int]()

@@ -1,7 +1,5 @@
 """`LoadedState`: a state that was read from a snapshot or a node's file, and that a state machine can restore."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Mapping
 from typing import Protocol
 

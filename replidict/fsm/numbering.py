@@ -13,12 +13,10 @@ Rules:
 Every node must use the same constants, so changing them needs a new feature level.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping
 from hashlib import blake2b
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 
@@ -40,7 +38,7 @@ TOKENS_PER_JOB = 16
 """After a restore or a recovery, lock tokens go on from the current time, at 2**20 per second. Job numbers go on from
 this fraction of that, which allows for 65,536 jobs per second, and fits into a key."""
 
-Dropped: TypeAlias = tuple[int, int]
+Dropped = tuple[int, int]
 """The first and the last number of a range that a stream has dropped."""
 
 NOTHING_DROPPED: Dropped = (0, 0)

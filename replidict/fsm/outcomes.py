@@ -1,13 +1,11 @@
 """The effects of commands: results, changed rows, and the sessions that store the results (thesis 6.3)."""
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from enum import Enum
 from itertools import chain, islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, overload, override
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, overload, override
 
 import msgspec
 
@@ -40,7 +38,7 @@ class BatchApplied(msgspec.Struct, frozen=True):
     results: list[cmd.Result] | Refusal
 
 
-Outcome: TypeAlias = SessionOpened | BatchApplied | None
+type Outcome = SessionOpened | BatchApplied | None
 
 
 # -- sessions ---------------------------------------------------------------------------------------------------------
@@ -85,7 +83,7 @@ def answer_without_applying(session: Session, batch: cmd.Batch) -> list[cmd.Resu
 # -- changes ----------------------------------------------------------------------------------------------------------
 
 
-StoredKey: TypeAlias = str | bytes
+type StoredKey = str | bytes
 """An encoded key or, to save memory, the same str object that is the key in the map (see `compact_key`)."""
 
 encode_text: Callable[[str], bytes] = msgspec.msgpack.Encoder().encode
@@ -245,7 +243,7 @@ class Changes(msgspec.Struct):
     position is never used again, so a removal is the last change to its row."""
     sessions: dict[int, Session | None] = {}
     """The new state of each session that changed, by session number, or None if the session was closed."""
-    system_rows: dict[str, bytes | None] = {}
+    system_rows: dict[str, builtins.bytes | None] = {}
     """Maps the name of each named row that changed to its new content, or to None if the row was removed (see
     `StateMachine.system_rows`)."""
     system_row_count: int = 0

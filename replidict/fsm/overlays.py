@@ -1,7 +1,5 @@
 """What readers see in place of the map: while a command changes several keys, or while the map is unavailable."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from typing import Any, NoReturn, override
 

@@ -5,8 +5,6 @@ replaced by older copies uses the same term numbers again. So each leader begins
 repeated.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 ROW = "term_ids"

@@ -1,13 +1,10 @@
 """Limits on the memory for request bodies and responses, and on the threads that handle requests. Each access token
 gets only a share of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import TypeVar
 
 from starlette.requests import Request
 from starlette.types import Message, Send
@@ -137,9 +134,6 @@ class Responses:
 # time, because listing holds the GIL most of the time, which slows down the node's thread.
 
 
-Returned = TypeVar("Returned")
-
-
 class Bulkhead:
     """A thread pool with a limited number of threads and a limited queue. Use it only in the event loop's thread."""
 
@@ -148,7 +142,7 @@ class Bulkhead:
         self._room = threads + waiting
         self._places = Shares()
 
-    async def run(self, call: Callable[[], Returned], seconds: float) -> Returned:
+    async def run[Returned](self, call: Callable[[], Returned], seconds: float) -> Returned:
         """Run `call` in a thread of the pool and return its result.
 
         Errors from `call` propagate. Raises `Problem` if the queue is full or no thread becomes free within `seconds`

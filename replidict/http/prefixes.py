@@ -1,7 +1,5 @@
 """The largest prefixes and the quotas, for the status page."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import asdict

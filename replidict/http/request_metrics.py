@@ -4,8 +4,6 @@ They don't use the `Counter`, `Histogram` and `Gauge` of `prometheus_client`. Wi
 store their values in that folder whatever their registry, so they would appear among the host program's own metrics.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from bisect import bisect_left

@@ -5,8 +5,6 @@ signal handlers only in the main thread, which may be the one that is blocked. S
 from `signal.set_wakeup_fd`. Exiting at any point is safe, because everything that was acknowledged is already on disk.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -6,8 +6,6 @@ Rules:
 2. The files contain no data, so a browser can load them without a token. The page then asks the user for the token.
 """
 
-from __future__ import annotations
-
 from importlib.resources import files
 
 from starlette.exceptions import HTTPException

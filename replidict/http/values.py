@@ -4,11 +4,9 @@ A large value may take seconds, so it is converted in a thread. Text and bytes a
 Callers without an access token have their own threads, with an unlimited queue: each connection adds at most one call.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from replidict.api.internals import acting_for, for_serving, undecoded
 from replidict.api.replicated_dict import ReplicatedDict
@@ -18,8 +16,6 @@ INLINE_BYTES = 16 * 1024
 """Values of up to this size together are converted in the event loop's thread."""
 
 _LONG_TEXT_OR_BYTES = (b"\xc5", b"\xc6", b"\xda", b"\xdb")  # MessagePack's bin 16, bin 32, str 16 and str 32
-
-Converted = TypeVar("Converted")
 
 
 class StoredValues:
@@ -35,7 +31,7 @@ class StoredValues:
         self._for_tokens.close()
         self._for_others.close()
 
-    async def convert(self, stored: Iterable[bytes], call: Callable[[], Converted]) -> Converted:
+    async def convert[Converted](self, stored: Iterable[bytes], call: Callable[[], Converted]) -> Converted:
         """Return the result of `call`, which converts these encoded values."""
         size = sum(64 if data.startswith(_LONG_TEXT_OR_BYTES) else len(data) for data in stored)
         bulkhead = self._for_others if acting_for.get() is None else self._for_tokens

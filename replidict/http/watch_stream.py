@@ -10,8 +10,6 @@ Rules:
 4. A stream also ends if the node is cut off or far behind, so that its client can resume on another node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -18,8 +18,6 @@ Rules:
    it can be confirmed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 

@@ -1,7 +1,5 @@
 """What a copy of the dict needs from its cluster. A member and an attached process each implement these protocols."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Protocol

@@ -4,8 +4,6 @@ A request that was made during an outage may be granted after its lease has run 
 The job is given back before the lease is ended, so that no attempt is counted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from enum import Enum, auto
 from typing import NamedTuple, override

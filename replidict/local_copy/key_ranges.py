@@ -13,13 +13,11 @@ Rules:
    unchanged.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from threading import get_ident
-from typing import Any, TypeAlias, TypeVar, override
+from typing import Any, override
 
 from replidict.fsm.frozen_views import FrozenMapping, FrozenView
 from replidict.fsm.key_index import Ends, KeyIndex
@@ -31,8 +29,7 @@ from replidict.runtime.fork_hooks import in_forked_child
 from replidict.runtime.gil import pause
 from replidict.runtime.threads import in_node_thread
 
-Result = TypeVar("Result")
-Find: TypeAlias = Callable[[str], Item | None]
+type Find = Callable[[str], Item | None]
 
 TRIES = 3
 """How many times a read is attempted before it falls back to a copy."""
@@ -54,7 +51,7 @@ def _after_fork_in_child() -> None:
 in_forked_child(_after_fork_in_child)
 
 
-def within_a_step(machine: StateMachine, read: Callable[[], Result]) -> tuple[int, Result]:
+def within_a_step[Result](machine: StateMachine, read: Callable[[], Result]) -> tuple[int, Result]:
     """Call `read`. Returns two values: the last revision that the result is sure to include, and the result.
 
     Calls `read` again if more than one log entry may have become visible in the meantime, so `read` must be quick.
@@ -284,7 +281,7 @@ def keys_containing(machine: StateMachine, prefix: str, text: str) -> list[str]:
     return [key for key in _ask_index(machine, prefix, lambda index: index.containing(text)) if key.startswith(prefix)]
 
 
-def _ask_index(machine: StateMachine, prefix: str, ask: Callable[[KeyIndex], Result | None]) -> Result:
+def _ask_index[Result](machine: StateMachine, prefix: str, ask: Callable[[KeyIndex], Result | None]) -> Result:
     """Run a quick query on the index, and repeat it if a key with this prefix has changed meanwhile."""
 
     def read(index: KeyIndex, view: FrozenView) -> Result | None:
@@ -294,7 +291,7 @@ def _ask_index(machine: StateMachine, prefix: str, ask: Callable[[KeyIndex], Res
     return _with_view(machine, prefix, read, hide=False)  # hidden keys would count as changed, and the index lacks them
 
 
-def _with_view(
+def _with_view[Result](
     machine: StateMachine, prefix: str, read: Callable[[KeyIndex, FrozenView], Result | None], *, hide: bool = True
 ) -> Result:
     """Call `read` with the key index and a frozen view of the dict. `read` returns None to ask for another attempt.

@@ -25,13 +25,10 @@ Rules:
    idle, it is left to expire, and is never revoked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import count
 from math import ceil, inf
-from typing import TypeAlias
 
 from replidict.errors import ClosedError, EncodingError, LeaseLost, NotCommitted, OutcomeUnknown, ReplidictError
 from replidict.fsm import commands as cmd
@@ -78,7 +75,7 @@ REUSE_BEFORE = 0.5
 """An idle lease can be reused until this fraction of its ttl has passed since the last renewal."""
 
 
-Users: TypeAlias = dict[int, Callable[[str], object]]
+type Users = dict[int, Callable[[str], object]]
 """The users of a lease, such as lock requests. Maps the number of each user to its callback. If the lease is lost, each
 callback is called once with the reason, in the thread that notices the loss."""
 

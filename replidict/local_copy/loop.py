@@ -8,8 +8,6 @@ Rules:
 3. `FilesLostError` does not stop the node, but makes it read-only.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext, suppress

@@ -16,8 +16,6 @@ Rules:
    until all keys are gone that had expired when it reached its read index.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable

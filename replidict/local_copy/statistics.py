@@ -6,8 +6,6 @@ Rules:
 2. Only the node's thread changes the data. Readers copy it with single calls into C, so they need no lock.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass

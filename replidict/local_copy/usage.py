@@ -11,13 +11,10 @@ The dict keeps no totals by prefix, so writes pay nothing for this. The thread t
 `python -m benchmarks usage` measures what it does to writes.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 from itertools import chain, islice
 from time import perf_counter
-from typing import TypeVar
 
 import msgspec
 
@@ -30,8 +27,6 @@ from replidict.messages.effects import Answer, Row
 from replidict.messages.queries import SumUsage, pack_text, unpack_text
 from replidict.runtime.gil import yield_gil
 from replidict.runtime.long_work import in_parts
-
-Element = TypeVar("Element")
 
 TURN = 0.0003
 """How long counting may hold the GIL at a time, in seconds. A write needs the GIL many times. The limit is a time, not
@@ -133,7 +128,7 @@ def _add_up(subtotals: list[_Group]) -> Iterable[_Group]:
     return totals.values()
 
 
-def _sharing_gil(elements: Iterable[Element]) -> Iterator[Element]:
+def _sharing_gil[Element](elements: Iterable[Element]) -> Iterator[Element]:
     """Iterate, and release the GIL whenever the loop has run for `TURN` seconds."""
     due = perf_counter() + TURN
     for element in elements:

@@ -4,10 +4,8 @@ An *update* is a series of effects that ends with `Progress`. It describes the n
 process applies it as a whole. A large update is spread over several messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -110,7 +108,7 @@ class BatchOutcome(_Effect, frozen=True, tag=8):
     results: list[Any] | str
 
 
-Holder: TypeAlias = tuple[str, Ticket, int]
+type Holder = tuple[str, Ticket, int]
 """The name of a lock, one of its holders, and how many requests wait for it."""
 
 
@@ -160,7 +158,7 @@ class Progress(_Effect, frozen=True, tag=11):
     """The rows that `StateMachine.use_settings` needs, or None if they have not changed."""
 
 
-Effect: TypeAlias = (
+Effect = (
     Row
     | WatchEvent
     | Removed

@@ -1,7 +1,5 @@
 """Turns an error into the fields of an answer, and back, for clients and for processes that keep a copy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from replidict import errors

@@ -3,8 +3,6 @@
 A member's *name* is the address at which it joined. If another member has that name, a part of the node id is added.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

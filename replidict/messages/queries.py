@@ -4,10 +4,6 @@ sub-dict.
 `calls.answers` answers them. Each docstring here names the fields of `effects.Answer` that hold the result.
 """
 
-from __future__ import annotations
-
-from typing import TypeAlias
-
 import msgspec
 
 from replidict.fsm.key_range import KeyRange
@@ -130,7 +126,7 @@ class SumUsage(_Query, frozen=True, tag=112):
     """How many of the largest groups are wanted, or None for all."""
 
 
-Query: TypeAlias = (
+Query = (
     Find | Pairs | Count | Last | Holders | ReadEntries | CountEntries | CountJobs | Jobs | Tokens | Quotas | SumUsage
 )
 

@@ -5,8 +5,6 @@ archive's file system may hang. So a shared node notes them in the file `archive
 `archive=`, and a program that starts the node afresh removes the file.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import override

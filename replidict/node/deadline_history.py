@@ -3,8 +3,6 @@
 `expire` makes no revision, so these changes are not in the history of the watches.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable
 from itertools import takewhile

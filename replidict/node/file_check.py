@@ -5,8 +5,6 @@ snapshots and segments that an undo needs. A damaged database stops the node. A 
 reported.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from functools import partial

@@ -15,8 +15,6 @@ Rules:
 4. The more memory is left, the less often it is measured.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

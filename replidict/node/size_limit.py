@@ -14,8 +14,6 @@ Rules:
    reported by then. So no write slips in between, where it would be checked against an old limit or none.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from replidict.fsm import commands as cmd

@@ -1,7 +1,5 @@
 """`NodeOrigin`: what the uploader reads from a running node."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Iterator

@@ -21,8 +21,6 @@ Rules:
    another address it is refused for good. At the same address it may just have lost power, and gets the entries again.
 """
 
-from __future__ import annotations
-
 from replidict.messages.peer_messages import Acknowledged, LinksAre
 from replidict.raft.peer import Peer
 from replidict.raft.state import RaftState

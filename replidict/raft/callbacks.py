@@ -4,8 +4,6 @@ Any node that has the secret can claim any address. So the leader *calls back*: 
 the id of the node that answers with that of the node that has asked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -18,7 +16,7 @@ CALL_AGAIN = 1.0
 CALL_VALID = 5.0
 """For how many seconds after its start the result of a call is valid."""
 
-NodeIdAt = Callable[[str], Call[str]]
+type NodeIdAt = Callable[[str], Call[str]]
 """Begins a call to an address. Its result is the id of the authenticated node there, or a `ReplidictError`."""
 
 

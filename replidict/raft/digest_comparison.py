@@ -13,8 +13,6 @@ Rules:
    continue, and the leader logs the difference.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from math import inf

@@ -5,8 +5,6 @@ rolled back. This node may then have the only copy of some writes. So it is not 
 starting again, which would let a later snapshot overwrite them.
 """
 
-from __future__ import annotations
-
 import shlex
 from typing import NoReturn
 

@@ -18,8 +18,6 @@ Rules:
    3. If members disagree about the winner, both processes may stop, which is safe.
 """
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 from typing import NoReturn

@@ -11,8 +11,6 @@ Rules:
    hears from the follower, too. The transport's pings don't count, because a former leader sends them as well.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf

@@ -10,8 +10,6 @@ Rules:
    regardless of their own `Options`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from replidict.fsm import commands as cmd

@@ -10,8 +10,6 @@ Restore
     A node that starts, or has received a snapshot, reads the table into a `LoadedState`, and passes it to `restore`.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from replidict.fsm.loaded_state import LoadedState, ReplacedState

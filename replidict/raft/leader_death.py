@@ -11,8 +11,6 @@ Rules:
 4. Only a crash of the current term's leader matters. If that leader connects again, it is alive.
 """
 
-from __future__ import annotations
-
 from replidict.raft.elections import Elections
 from replidict.raft.outbox import TransportInterface
 from replidict.raft.peer import Peer

@@ -9,8 +9,6 @@ Rules:
 4. The leader cancels a transfer that takes longer than an election timeout, unless it was extended.
 """
 
-from __future__ import annotations
-
 from replidict.messages.peer_messages import TimeoutNow
 from replidict.raft.outbox import Outbox
 from replidict.raft.peer import Peer

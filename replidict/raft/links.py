@@ -13,8 +13,6 @@ Rules:
    such a report unless it has seen another process of that member.
 """
 
-from __future__ import annotations
-
 from replidict.messages.peer_messages import Link, LinksAre
 from replidict.raft.outbox import Outbox
 from replidict.raft.peer import Peer

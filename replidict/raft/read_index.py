@@ -20,8 +20,6 @@ Rules:
 6. From each `AppendEntries`, a follower can work out how recent its copy is, by the follower's own clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import NamedTuple
@@ -43,7 +41,7 @@ from replidict.raft.state import LEADER, QuorumRounds, RaftState
 ASK_ALL_AFTER = 0.002
 """How long the leader waits for the first subset of members before it asks all of them (rule 2), in seconds."""
 
-Answer = Callable[[int | None], None]
+type Answer = Callable[[int | None], None]
 """Called with the read index, or with None if there is no leader that can determine it now."""
 
 

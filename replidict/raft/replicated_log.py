@@ -11,8 +11,6 @@ Rules:
    nodes has lost data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from replidict.fsm import commands as cmd
@@ -22,7 +20,7 @@ from replidict.raft.outbox import TransportInterface
 from replidict.raft.peer import Peer
 from replidict.raft.state import LEADER, RaftState
 
-Stamping = Callable[[bytes, int], bytes]
+type Stamping = Callable[[bytes, int], bytes]
 """Takes a command and the leader's term, and returns the command to append (see `storage.archive.stamps`)."""
 
 

@@ -18,8 +18,6 @@ Rules:
    founder knew a newer configuration of the old cluster than the node's own.
 """
 
-from __future__ import annotations
-
 import logging
 from math import inf
 from typing import NoReturn

@@ -4,17 +4,12 @@ The call checks for the cancellation whenever it waits. In any other thread, the
 works everywhere, and tells code that cleans up to hurry.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import TypeVar
-
-Returned = TypeVar("Returned")
 
 
 class Cancelled(BaseException):
@@ -29,7 +24,7 @@ class Cancellation:
         self.sockets: list[socket.socket] = []
         self.caller_is_interrupted = is_interrupted()
 
-    def run(self, function: Callable[[], Returned]) -> Returned:
+    def run[Returned](self, function: Callable[[], Returned]) -> Returned:
         """Call a function in this thread. It may raise `Cancelled` once `request` has been called."""
         token = _current.set(self)
         try:

@@ -4,20 +4,15 @@ Sentry, loguru and Django's debug page record the variables of every frame in a 
 attributes that a frame's current line names.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
 from traceback import walk_tb
 from types import FrameType
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from replidict.text import without_contents
-
-P = ParamSpec("P")
-Returned = TypeVar("Returned")
 
 
 class HiddenArguments(dict[str, Any]):
@@ -27,7 +22,7 @@ class HiddenArguments(dict[str, Any]):
     __sentry_repr__ = without_contents
 
 
-def hiding_credentials(function: Callable[P, Returned]) -> Callable[P, Returned]:
+def hiding_credentials[**P, Returned](function: Callable[P, Returned]) -> Callable[P, Returned]:
     """Decorate a function that is given credentials. If it fails, the variables of its frames are removed from the
     traceback. The program's own frames keep theirs."""
 

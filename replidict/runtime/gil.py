@@ -1,7 +1,5 @@
 """Releases the GIL during long work, and spaces out periodic checks that have to wait for the GIL."""
 
-from __future__ import annotations
-
 import sys
 import time
 

@@ -1,16 +1,12 @@
 """`Lifetime`: an object that exists for as long as a thread or an asyncio task runs."""
 
-from __future__ import annotations
-
 import sys
 import threading
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary
+lazy from asyncio import Task
 
 from replidict.runtime.threads import running_loop
-
-if TYPE_CHECKING:
-    from asyncio import Task
 
 
 class Lifetime:

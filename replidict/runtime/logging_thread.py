@@ -4,8 +4,6 @@ Each record keeps its original time and thread name. If too many pile up behind 
 dropped, and a warning says how many. Handlers may use the dict themselves.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

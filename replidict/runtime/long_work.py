@@ -8,12 +8,10 @@ That function has no effect on the work, so the state machine stays deterministi
 a leader with a dead disk is still replaced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextvars import ContextVar
 from itertools import chain, islice
-from typing import Any, TypeVar
+from typing import Any
 
 BATCH_SIZE = 2000
 """How many elements are handled between two calls. The slowest loops take about 20 ms for that."""
@@ -21,20 +19,18 @@ BATCH_SIZE = 2000
 on_long_work: ContextVar[Callable[[], None]] = ContextVar("replidict.on_long_work", default=lambda: None)
 """The function that long work calls in this thread. It must use neither the state machine nor the disk."""
 
-Element = TypeVar("Element")
-
 
 def keep_alive() -> None:
     """Report that this thread is making progress with long work."""
     on_long_work.get()()
 
 
-def with_keep_alive(elements: Collection[Element]) -> Iterable[Element]:
+def with_keep_alive[Element](elements: Collection[Element]) -> Iterable[Element]:
     """Iterate over a collection, and call `keep_alive` before each batch. A small one is returned as it is."""
     return elements if len(elements) <= BATCH_SIZE else chain.from_iterable(_batches(iter(elements)))
 
 
-def _batches(elements: Iterator[Element]) -> Iterator[list[Element]]:
+def _batches[Element](elements: Iterator[Element]) -> Iterator[list[Element]]:
     while batch := [*islice(elements, BATCH_SIZE)]:
         keep_alive()
         yield batch
@@ -59,7 +55,7 @@ def free(elements: list[Any]) -> None:
     elements.clear()
 
 
-def in_parts(entries: Iterable[Element], size: Callable[[Element], int], most: int) -> Iterator[list[Element]]:
+def in_parts[Element](entries: Iterable[Element], size: Callable[[Element], int], most: int) -> Iterator[list[Element]]:
     """Split entries into parts. `size` returns the size of an entry in bytes. A part is
     complete as soon as its total size is at least `most` bytes."""
     part: list[Element] = []

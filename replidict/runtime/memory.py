@@ -1,7 +1,5 @@
 """Finds out how much memory this process may use, and how much of that is left."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

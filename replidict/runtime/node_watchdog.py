@@ -18,8 +18,6 @@ Rules:
    thread that is stuck there stays so until it moves. Otherwise the work of a health check would end the report.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

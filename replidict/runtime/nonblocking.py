@@ -8,8 +8,6 @@ functions, which are faster and let the thread that they wake run at once. Both 
 Don't use files this way: a slow disk would stop the whole program.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

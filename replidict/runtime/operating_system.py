@@ -9,8 +9,6 @@ On Windows:
 5. The mode of a new file is ignored. It inherits its folder's permissions, which often let every user read it.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -7,19 +7,14 @@ sleeps in this way between log lines. The node's own thread can't tell, because 
 Any thread may ask for the recent pauses. There is no lock.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from queue import Empty, SimpleQueue
 from threading import get_ident
-from typing import TypeVar
 
 from replidict.runtime.fork_hooks import in_forked_child
 from replidict.runtime.gil_monitor import starvation_check
 from replidict.runtime.threads import clock
-
-_Item = TypeVar("_Item")
 
 SLEEP = 0.1
 """The longest time that a thread may sleep between `sleeping` and `awake`, in seconds."""
@@ -32,7 +27,7 @@ _pauses: deque[tuple[float, float]] = deque(maxlen=256)  # when each began and e
 in_forked_child(_asleep_since.clear)
 
 
-def observe_while_waiting(items: SimpleQueue[_Item]) -> _Item:
+def observe_while_waiting[Item](items: SimpleQueue[Item]) -> Item:
     """Return the next item of a queue. Until it arrives, look for pauses, and for starvation (see `gil_monitor`)."""
     while True:
         sleeping()

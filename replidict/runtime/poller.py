@@ -1,7 +1,5 @@
 """Pollers that build on PySyncObj's, and stay fast with hundreds of idle sockets."""
 
-from __future__ import annotations
-
 import select
 import sys
 import time
@@ -17,7 +15,7 @@ __all__ = ["POLL_EVENT_TYPE", "Poller", "make_poller"]
 FEW = 32
 """How many descriptors are watched with `poll`, whose cost grows with their number."""
 
-Callback = Callable[[int, int], object]
+type Callback = Callable[[int, int], object]
 
 
 def make_poller() -> Poller:

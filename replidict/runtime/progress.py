@@ -1,16 +1,11 @@
 """Reports how much of a long task is done."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
-from typing import TypeAlias, TypeVar
 
 from replidict.runtime.threads import clock
 
-T = TypeVar("T")
-
-Progress: TypeAlias = Callable[[float], None]
+type Progress = Callable[[float], None]
 """Is called with the fraction of the work that is done."""
 
 REPORT_EVERY = 4096
@@ -48,14 +43,14 @@ def share_of(progress: Progress, start: float, end: float) -> Progress:
     return progress if progress is no_progress else lambda done: progress(start + (end - start) * done)
 
 
-def reported(items: Iterable[T], total: int, progress: Progress) -> Iterable[T]:
+def reported[T](items: Iterable[T], total: int, progress: Progress) -> Iterable[T]:
     """Return the items, and report now and then how many of the expected `total` have been taken."""
     if progress is no_progress:
         return items
     return chain.from_iterable(_batches(iter(items), total, progress))  # this runs no Python code for each item
 
 
-def _batches(items: Iterator[T], total: int, progress: Progress) -> Iterator[Iterable[T]]:
+def _batches[T](items: Iterator[T], total: int, progress: Progress) -> Iterator[Iterable[T]]:
     for number, first in enumerate(items):
         taken = number * REPORT_EVERY
         if taken < total:

@@ -10,8 +10,6 @@ Undoing the patches afterwards would not be enough, because other threads may ca
 that has already imported PySyncObj keeps them.
 """
 
-from __future__ import annotations
-
 import pickle
 import sys
 from types import ModuleType

@@ -7,8 +7,6 @@ Rules:
    what the other tokens don't use.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 

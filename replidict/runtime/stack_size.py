@@ -11,8 +11,6 @@ Assumptions:
    program's size, without returning it. Both libraries replace `_thread.get_ident`, which debuggers don't.
 """
 
-from __future__ import annotations
-
 import _thread
 import threading
 from operator import call

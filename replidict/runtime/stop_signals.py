@@ -11,8 +11,6 @@ Rules:
    group, such as `timeout`, passes its own signal on. `StopRequests` recognizes such a duplicate.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

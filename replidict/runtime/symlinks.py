@@ -15,8 +15,6 @@ pointed elsewhere, for instance to renew a certificate.
 | was refused with a new target, then deleted   | nowhere                                                |
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -3,8 +3,6 @@
 Each message is one datagram: see sd_notify(3). Without the environment variable `NOTIFY_SOCKET`, nothing is sent.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

@@ -1,7 +1,5 @@
 """Threading tools that signal handlers can use safely: a latch, threads, pending calls and a thread pool."""
 
-from __future__ import annotations
-
 import _thread
 import sys
 import threading
@@ -13,7 +11,7 @@ from operator import call
 from queue import Empty, SimpleQueue
 from threading import Lock, get_ident
 from time import sleep  # by name, so that closing a dict still works if gevent patches `time` later
-from typing import Any, Generic, NoReturn, Protocol, TypeVar, cast
+from typing import Any, NoReturn, Protocol, cast
 
 from replidict.errors import ReplidictError, StorageError, raise_copy
 from replidict.options import Seconds, as_seconds
@@ -344,10 +342,7 @@ def await_exit(thread: threading.Thread) -> None:
 # -- pending call -----------------------------------------------------------------------------------------------------
 
 
-Returned = TypeVar("Returned")
-
-
-class Call(Generic[Returned]):
+class Call[Returned]:
     """A function that another thread will run, and its outcome. It is like a `concurrent.futures.Future` without a
     lock, so signal handlers can use it."""
 
@@ -418,7 +413,7 @@ class Call(Generic[Returned]):
         raise error
 
 
-class CallInThread(Call[Returned]):
+class CallInThread[Returned](Call[Returned]):
     """Runs a call in a dedicated thread, because it may block for a long time."""
 
     def __init__(self, function: Callable[[], Returned], name: str, *, calls_program: bool = False) -> None:
@@ -447,7 +442,7 @@ IDLE = 5.0  # how long an idle thread waits for work before it exits, in seconds
 class Background(Protocol):
     """Runs jobs one at a time. Implemented by `Workers` with one thread, and by the simulator."""
 
-    def submit(self, function: Callable[..., Returned], /, *arguments: Any) -> Call[Returned]:
+    def submit[Returned](self, function: Callable[..., Returned], /, *arguments: Any) -> Call[Returned]:
         """Queue a function call."""
 
     def put(self, key: Hashable, work: Callable[[], object]) -> bool:
@@ -478,7 +473,7 @@ class Workers:
         self._idle: set[int] = set()
         self._closed = False
 
-    def submit(self, function: Callable[..., Returned], /, *arguments: Any) -> Call[Returned]:
+    def submit[Returned](self, function: Callable[..., Returned], /, *arguments: Any) -> Call[Returned]:
         """Run a function in a thread."""
         call = Call(partial(function, *arguments))
         if not self.put(call, call.run):

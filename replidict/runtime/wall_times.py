@@ -3,8 +3,6 @@
 The present time may be wrong as well, so a caller that replaces a stored time must also work if it was the right one.
 """
 
-from __future__ import annotations
-
 EARLIEST = 1e9
 """A machine that doesn't know the time starts in 1970, 1980, 2000 or January 2001, which are all before this."""
 

@@ -3,8 +3,6 @@
 The files may also contain unrelated or replaced certificates, so this module follows the signatures as OpenSSL does.
 """
 
-from __future__ import annotations
-
 import os
 import warnings
 from typing import NamedTuple

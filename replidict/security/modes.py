@@ -21,14 +21,13 @@ What each mode provides:
   everyone who can reach the port.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from math import inf
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
+lazy import ssl
 
 from replidict.addresses import is_loopback, split_address
 from replidict.errors import SecurityError, about_arguments
@@ -45,16 +44,11 @@ from replidict.security.tls import (
 )
 from replidict.security.tokens import Token, parse_token
 from replidict.signals import reraise_signal
-
-if TYPE_CHECKING:
-    import ssl
-
-    from replidict.security.certificate_chain import Expiry
-
+lazy from replidict.security.certificate_chain import Expiry
 
 logger = Logger(__name__)
 
-Mode = Literal["plain", "secret", "tls"]
+type Mode = Literal["plain", "secret", "tls"]
 
 DAY = 24 * 60 * 60.0
 KEYS_MAX = 16  # how many keys are cached: this cluster's, and those of the clusters from which it was recovered

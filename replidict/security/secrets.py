@@ -1,17 +1,14 @@
 """The shared secret: what `secret=` accepts, the key that is derived from it, and the files with secrets and tokens."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TypeAlias
 
 from replidict.errors import about_arguments
 
-Secret: TypeAlias = str | bytes | Sequence[str | bytes]
+type Secret = str | bytes | Sequence[str | bytes]
 """A secret, or a list of the current one and others that a node also accepts."""
 
 SECRET_MIN_BYTES = 8

@@ -1,23 +1,18 @@
 """Certificates for TLS: their files, the contexts that use them, and the names that they are for."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import Any, Protocol
+lazy import ssl
 
 from replidict.addresses import parse_ip
 from replidict.errors import SecurityError, about_arguments
 from replidict.runtime.paths import expand_home
 from replidict.runtime.symlinks import FollowedPath
 from replidict.text import brief
-
-if TYPE_CHECKING:
-    import ssl
-
 
 TLS_FILES = ("cert", "key", "ca")
 """The arguments of `TLS` that are paths."""
@@ -30,7 +25,7 @@ class _Strings(Protocol):
     def __contains__(self, item: object, /) -> bool: ...
 
 
-Strings: TypeAlias = _Strings | Iterator[str]
+type Strings = _Strings | Iterator[str]
 """An iterable of strings. Unlike `Iterable[str]`, this type doesn't accept a single `str`."""
 
 
@@ -91,7 +86,7 @@ class TlsFiles:
         return TLS(**(given | paths), names=self._tls.names)  # `replace` would call the constructor of a subclass
 
 
-FileVersions: TypeAlias = list[tuple[int, ...]] | None
+type FileVersions = list[tuple[int, ...]] | None
 """The inode, size, mtime and ctime of each certificate file, used to detect a replacement. None if a file is
 missing."""
 

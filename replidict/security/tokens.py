@@ -8,8 +8,6 @@ As in SCRAM, somebody who steals the verifier and can intercept the holder's con
 learns enough to act as the token.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

@@ -1,7 +1,5 @@
 """Creates files that only their owner can read, and that appear under their final name only when they are complete."""
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

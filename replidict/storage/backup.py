@@ -1,7 +1,5 @@
 """Creates the file of a backup, and describes it for the caller of `ReplicatedDict.backup`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Distinguishes a damaged file from a full or failing disk, and provides the advice for each in error messages."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shlex

@@ -7,8 +7,6 @@ Rules:
 2. Each setting is read back. If SQLite has not accepted the journal mode or the sync level, the file is not used.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import struct
 from collections.abc import Callable, Iterator

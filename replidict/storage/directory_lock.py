@@ -16,8 +16,6 @@ Rules:
    time to when it began.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import time

@@ -4,8 +4,6 @@ The node holds its reserve in the *ballast*, a file that it truncates when the d
 allocates a *tail*: zeros after the last page of the database. The section "ballast" below explains both.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

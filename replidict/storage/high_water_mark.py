@@ -18,8 +18,6 @@ Rules:
    during that sync may keep this record, but not the slot that it relies on. So the record includes the slot's number.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import zlib

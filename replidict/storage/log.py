@@ -8,14 +8,11 @@ Rules:
 3. An entry is dropped from memory only after this node has applied it. So most reads of the log don't need the disk.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import closing
 from itertools import islice
-from typing import TypeAlias
 
 from replidict.messages.peer_messages import Entry
 from replidict.storage import schema
@@ -194,7 +191,7 @@ class CachedLog:
 # `LargeValues`).
 
 
-LogRow: TypeAlias = tuple[int, int, bytes, int, int]
+type LogRow = tuple[int, int, bytes, int, int]
 """(index, term, command, committed, crc)"""
 
 ENTRY_BITS = 16

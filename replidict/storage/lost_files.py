@@ -17,8 +17,6 @@ Rules:
    has changed, nothing is lost. The node then stops, and its programs start it again at the new path.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

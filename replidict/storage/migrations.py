@@ -4,8 +4,6 @@ Each migration is atomic. If the process is killed, the next start repeats it. N
 feature level rises through the log (see `node.feature_level`).
 """
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

@@ -10,8 +10,6 @@ Rules:
    raised instead.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -31,8 +31,6 @@ Rules:
    cluster's details, so that it can tell the old members to stop.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import sqlite3
 import uuid

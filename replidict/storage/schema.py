@@ -1,7 +1,5 @@
 """Defines the tables of a node's file, the checksums of their rows, and the versions of the file format."""
 
-from __future__ import annotations
-
 import secrets
 import sqlite3
 import struct

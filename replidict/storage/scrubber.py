@@ -26,8 +26,6 @@ Rules for removing pages:
    steps get a larger share. Most writes still don't wait for a step.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator

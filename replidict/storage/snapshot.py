@@ -11,8 +11,6 @@ Rules:
    that loads a snapshot does not: it can't take part in writes until it has finished.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sqlite3
 import time
@@ -21,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -50,11 +48,10 @@ from replidict.storage.state.state_table import (
 )
 from replidict.storage.write_ahead_log import immutable_uri
 
-AbortCheck: TypeAlias = Callable[[], None]
+type AbortCheck = Callable[[], None]
 """A function that is called regularly while a snapshot is being created or checked. If it raises an exception, the
 work stops."""
 
-_Read = TypeVar("_Read")
 
 CHECK_ROWS = 256
 """How many rows are checked between pauses. Checking this many takes a fraction of a millisecond."""
@@ -210,9 +207,9 @@ def load(
     return _read(path, lambda db, applied: load_state(db, applied, progress, make_item, replaces))
 
 
-def _read(
-    path: Path, read_rows: Callable[[sqlite3.Connection, Applied], _Read], check_abort: AbortCheck = never_abort
-) -> tuple[Snapshot, _Read]:
+def _read[Read](
+    path: Path, read_rows: Callable[[sqlite3.Connection, Applied], Read], check_abort: AbortCheck = never_abort
+) -> tuple[Snapshot, Read]:
     """Check the structure of a snapshot, and call `read_rows`. Returns the snapshot and the result of that call."""
     try:
         uri = immutable_uri(path)

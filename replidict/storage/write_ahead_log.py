@@ -37,8 +37,6 @@ Rules 1 to 5 hold only for `durability="fsync"`. If commits are not synced, a po
 The file `database.UNSYNCED` marks such a log, and the check is then skipped.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

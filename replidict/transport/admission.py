@@ -1,7 +1,5 @@
 """Limits on clients, and on connections that have not authenticated yet."""
 
-from __future__ import annotations
-
 import ipaddress
 import random
 from collections import Counter

@@ -4,20 +4,16 @@ Nobody verifies this certificate, so its name and dates mean nothing. Instead, b
 (see `proofs`). Its key exists only in the node's memory.
 """
 
-from __future__ import annotations
-
 import datetime
 import os
 import secrets
 import tempfile
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy import ssl
 
 from replidict.errors import SecurityError
 from replidict.security.tls import tls_context
-
-if TYPE_CHECKING:
-    import ssl
 
 
 class Certificate(NamedTuple):

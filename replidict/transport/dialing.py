@@ -1,8 +1,6 @@
 """Connects to peers: decides which of two nodes connects, and when. Also checks whether a peer's process is still
 listening."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import socket
@@ -17,7 +15,7 @@ from replidict.addresses import is_loopback, split_address
 from replidict.errors import ReplidictError
 from replidict.messages.transport import Node
 from replidict.runtime.logging_thread import LogThrottle
-from replidict.runtime.threads import CallInThread, Returned, clock
+from replidict.runtime.threads import CallInThread, clock
 from replidict.transport.host_lookup import Target, look_up, numeric, reason
 from replidict.transport.sockets import SocketConnection, connected, dial
 from replidict.transport.timeouts import Timeouts
@@ -285,7 +283,7 @@ class Dialing:
                         refused.append(address)
         return refused
 
-    def _start_thread(self, function: Callable[[], Returned], name: str) -> CallInThread[Returned]:
+    def _start_thread[Returned](self, function: Callable[[], Returned], name: str) -> CallInThread[Returned]:
         call = CallInThread(function, name)
         self._threads = [call, *(each for each in self._threads if not each.done())]
         return call

@@ -8,15 +8,11 @@ Rules:
 3. Invalid data raises `WireError` and nothing else.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
+lazy import ssl
 
 from replidict.security.tls import certificate_is_for
-
-if TYPE_CHECKING:
-    import ssl
 
 _RECORD = 16 * 1024  # the largest TLS record
 

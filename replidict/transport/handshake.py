@@ -1,14 +1,13 @@
 """The protocol of a connection: both sides authenticate, then exchange messages. This module uses no sockets."""
 
-from __future__ import annotations
-
 import hmac
 import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple, NoReturn
+from typing import Annotated, Literal, NamedTuple, NoReturn
+lazy import ssl
 
 import msgspec
 
@@ -25,9 +24,6 @@ from replidict.transport.framing import FrameReader, TlsPipe, WireError, frame
 from replidict.transport.proofs import Side, origin_of, sides_of, token_refusal_mac, transcript_of
 from replidict.version import THIS, Release, release_too_old
 
-if TYPE_CHECKING:
-    import ssl
-
 # -- handshake messages -----------------------------------------------------------------------------------------------
 #
 # The messages of the handshake. The diagram in the next section shows their order.
@@ -43,8 +39,8 @@ VERSION = 1
 
 NONCE_BYTES = 32
 
-_Text = Annotated[str, msgspec.Meta(max_length=300)]
-_Bytes = Annotated[bytes, msgspec.Meta(max_length=64)]
+type _Text = Annotated[str, msgspec.Meta(max_length=300)]
+type _Bytes = Annotated[bytes, msgspec.Meta(max_length=64)]
 
 
 class Preamble(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -247,7 +243,7 @@ class Opened(Enum):
 
 OPENED = Opened.OPENED
 
-Received = Message | Request | Answer | bytearray
+type Received = Message | Request | Answer | bytearray
 
 
 def _undecoded(body: bytearray) -> bytearray:

@@ -1,13 +1,11 @@
 """Turns host names into socket addresses."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 
 from replidict.errors import ReplidictError
 
-Target = tuple[socket.AddressFamily, Any]  # address family and socket address
+type Target = tuple[socket.AddressFamily, Any]  # address family and socket address
 
 
 def numeric(host: str, port: int) -> list[Target]:

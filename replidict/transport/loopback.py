@@ -15,8 +15,6 @@ Rules:
              <--------------------- proof
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 import socket

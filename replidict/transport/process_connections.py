@@ -1,7 +1,5 @@
 """Both ends of a TCP connection between a node and a connected process, and the dialer that opens it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -24,7 +22,7 @@ from replidict.transport.unix import FULL_BYTES
 PROCESS_SILENCE = 30.0
 """A node disconnects a process from which it has received nothing for this many seconds."""
 
-Handler = Callable[[bytearray], None]
+type Handler = Callable[[bytearray], None]
 
 
 class ProcessConnection:

@@ -16,8 +16,6 @@ The `Hello` frames are not encrypted. They show the ids of the cluster and the n
 length of its log, its `Lineage`, and the public id of a token.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from collections.abc import Iterable

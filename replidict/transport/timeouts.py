@@ -1,7 +1,5 @@
 """`Timeouts`: how long a node waits for its peers on the network."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, Self
 
 from replidict.options import Options

@@ -19,8 +19,6 @@ Rules:
 `admission` has the limits for clients that send requests.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from replidict.errors import SecurityError

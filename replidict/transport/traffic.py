@@ -11,8 +11,6 @@ Rules:
    election. After `HANDSHAKES_PER_TICK` answers, the other callers are not read until the owner's next tick.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterator
 

@@ -12,8 +12,6 @@ Rules:
    the process at the other end would not notice the death.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

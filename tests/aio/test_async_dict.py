@@ -1,8 +1,6 @@
 """The dict for coroutines: its methods, its use of event loops instead of threads, and calls whose event loop has
 ended."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect
@@ -32,6 +30,7 @@ from replidict import (
     aio,
 )
 from replidict.aio import AsyncDict
+from replidict.aio.async_dict import Opening
 from tests.support.aio import Async, in_a_loop, never_blocks_a_loop, until
 from tests.support.clusters import (
     KINDS,
@@ -188,7 +187,7 @@ def test_no_method_is_missing() -> None:
     assert inspect.signature(aio.open).parameters == inspect.signature(ReplicatedDict).parameters
     assert inspect.signature(aio.attach).parameters == inspect.signature(ReplicatedDict.attach).parameters
     assert inspect.signature(aio.connect).parameters == inspect.signature(ReplicatedDict.connect).parameters
-    assert {inspect.signature(each).return_annotation for each in (aio.open, aio.attach, aio.connect)} == {"Opening"}
+    assert {inspect.signature(each).return_annotation for each in (aio.open, aio.attach, aio.connect)} == {Opening}
 
 
 @pytest.mark.needs_copy("a read that needs the node must be awaited")

@@ -1,7 +1,5 @@
 """Coroutines can be cancelled wherever they wait, and leave nothing behind."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """While an attached process is loading its copy, coroutines wait for it without blocking the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 

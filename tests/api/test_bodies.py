@@ -1,7 +1,5 @@
 """The body of a transaction can't write around it, and the transaction checks what its body reads through the dict."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import operator

@@ -1,7 +1,5 @@
 """Every read at every level of consistency: with options for one call, and through a `ConsistentView`."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import gc

@@ -1,7 +1,5 @@
 """A call costs what it touches, however much else the dict holds. These tests count lines of Python, not time."""
 
-from __future__ import annotations
-
 import inspect
 import linecache
 import re

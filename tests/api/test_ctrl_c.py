@@ -1,7 +1,5 @@
 """Ctrl-C ends a program that has no majority. Each test would hang if it waited for the dict's long timeout."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

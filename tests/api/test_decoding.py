@@ -1,7 +1,5 @@
 """If this machine can't decode a stored value, nothing is lost, errors name its key, and the rest can be read."""
 
-from __future__ import annotations
-
 import datetime as dt
 import sys
 import zoneinfo

@@ -1,7 +1,5 @@
 """`ReplicatedDict` behaves like `dict`, with the same results, exceptions and order, and its writes are atomic."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import datetime as dt

@@ -80,7 +80,7 @@ def test_no_public_method_is_annotated_to_take_only_a_float():
         for kind in classes
         for name, method in inspect.getmembers(kind, inspect.isfunction)
         for argument, annotation in method.__annotations__.items()
-        if not name.startswith("_") and argument != "return" and annotation in ("float", "float | None")
+        if not name.startswith("_") and argument != "return" and annotation in (float, float | None)
     ]
     assert narrow == ["Clock.wait(timeout)"]  # only the package calls it
 

@@ -1,7 +1,5 @@
 """`edit` changes a value in place. The edits of a key take turns, and none is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,8 +1,6 @@
 """Keys expire on real nodes, and never early, even if leaders and processes fail (guarantee: Safe expiry and locks).
 Leases are renewed by the node, and their keys end with them."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import threading

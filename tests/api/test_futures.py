@@ -1,7 +1,5 @@
 """`submit`: one thread has many writes in flight, and each future is resolved."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

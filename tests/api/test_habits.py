@@ -1,7 +1,5 @@
 """What people write before they have read a guide works, or gets a message that says what to do."""
 
-from __future__ import annotations
-
 import asyncio
 import shelve
 import subprocess

@@ -5,8 +5,6 @@ The tests with a single kind of dict are about a member's snapshots and files, o
 that all kinds share.
 """
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What becomes of a job whose attempt ends with an error: its backoff, the error that it shows, and who gets it."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import suppress

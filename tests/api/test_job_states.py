@@ -1,7 +1,5 @@
 """Failed jobs, limits, unique names, transactions and destroying, with each kind of dict and with asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 from concurrent.futures import ThreadPoolExecutor

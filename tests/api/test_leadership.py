@@ -1,7 +1,5 @@
 """However a leader's work ends, the candidate says so, and neither spins nor hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -5,8 +5,6 @@ most tests of forks, because a child abandons a node, but gets an attached or co
 `tests/client/` and `tests/node/sharing/` show that.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import gc

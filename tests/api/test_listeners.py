@@ -1,7 +1,5 @@
 """`on_change` calls a function for each changed key, and misses none."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -1,7 +1,5 @@
 """Runs CPython's own tests of `threading.Lock` and `threading.BoundedSemaphore` with `d.lock` and `d.semaphore`."""
 
-from __future__ import annotations
-
 import unittest
 from itertools import count
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Locks, semaphores and leader election on real nodes: there is one holder at a time, and it learns if it loses the
 lock (guarantee: Safe expiry and locks)."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import pickle

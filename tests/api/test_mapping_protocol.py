@@ -1,7 +1,5 @@
 """Runs CPython's own tests of the mapping protocol with a dict, and with its `ConsistentView`."""
 
-from __future__ import annotations
-
 from tempfile import TemporaryDirectory
 
 import pytest

@@ -1,7 +1,5 @@
 """A call that has written nothing raises a `NotCommitted`, and a block that may have written raises none."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from unittest.mock import patch

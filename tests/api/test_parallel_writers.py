@@ -1,8 +1,6 @@
 """With three nodes and eight writers, the natural ways to count, to transfer and to limit seats are exact, or raise an
 error after which a retry is safe."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
 from unittest.mock import patch

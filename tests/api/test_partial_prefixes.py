@@ -1,7 +1,5 @@
 """A prefix that ends in a letter or digit also covers its neighbours, so it must be marked with `partial=True`."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

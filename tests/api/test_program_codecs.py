@@ -1,8 +1,6 @@
 """A program's own codec never runs while a command is applied. So if it behaves differently on one machine, the others
 are not affected (guarantees: Atomic, Identical everywhere)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """Streams and queues on real nodes, for threads and for coroutines."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import queue

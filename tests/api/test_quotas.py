@@ -1,7 +1,5 @@
 """Quotas through the public API."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """`register`: a key that exists for as long as its process lives."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """Writes that depend on a revision, and reads that return one: `set_if`, `delete`, `scan` and `t.versioned`."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """`Queue.schedule` on a real dict, with a wall clock that the test sets."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 The dict's timeout is ten hours, so a test hangs if a stop waits that should not.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait

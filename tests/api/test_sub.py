@@ -1,7 +1,5 @@
 """`sub`: the keys under a prefix as a dict."""
 
-from __future__ import annotations
-
 import asyncio
 import warnings
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Two sub-dicts that use the same names for everything stay apart."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 from concurrent.futures import ThreadPoolExecutor

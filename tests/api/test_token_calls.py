@@ -1,7 +1,5 @@
 """Every public method works with an access token inside its prefixes, and is refused outside them."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count

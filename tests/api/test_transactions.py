@@ -1,7 +1,5 @@
 """Transactions, increments and scans of a dict."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

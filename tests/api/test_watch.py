@@ -1,7 +1,5 @@
 """Watches of real dicts: how they begin, what they return, and how they end."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal

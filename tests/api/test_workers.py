@@ -1,7 +1,5 @@
 """Workers in threads and in tasks. Tests with the fixture `start` run with both."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

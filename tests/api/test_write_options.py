@@ -1,7 +1,5 @@
 """Every write that takes `ttl=`, `lease=` or `fence=` obeys it (guarantee: Safe expiry and locks)."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

@@ -1,7 +1,5 @@
 """A model of a transaction, and the calls in which tests compare the two."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

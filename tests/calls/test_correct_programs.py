@@ -1,8 +1,6 @@
 """The checks that stop a program are never wrong: random correct programs that look like each mistake run as they
 would with a plain mapping of copies."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import UserDict

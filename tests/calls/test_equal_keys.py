@@ -1,7 +1,5 @@
 """As with `dict`, every method finds a key by any other that equals it, whatever its type."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import enum

@@ -1,7 +1,5 @@
 """The text that is stored as a job's error."""
 
-from __future__ import annotations
-
 from asyncio import CancelledError
 
 from replidict.calls.job_errors import error_text

@@ -1,7 +1,5 @@
 """A statement that changes a value which it has only just read raises an error. No other statement does."""
 
-from __future__ import annotations
-
 import _thread
 import ast
 import asyncio

@@ -1,7 +1,5 @@
 """Arguments that the type hints forbid, but that Python programs pass anyway, such as `0` for False or a `StrEnum`."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Iterator

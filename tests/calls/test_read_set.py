@@ -1,7 +1,5 @@
 """What a transaction's reads cost, and what they see, while others write to the dict."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from functools import partial

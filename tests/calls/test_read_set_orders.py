@@ -1,7 +1,5 @@
 """A `ReadSet` on a bare state machine, with other writes between its reads and in the middle of them."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from itertools import count

@@ -1,7 +1,5 @@
 """How calls of `transact` take turns."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """What becomes of a value that a transaction's body has changed in place."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pickle

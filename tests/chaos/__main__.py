@@ -7,8 +7,6 @@ connected, crowd, deploy, full, power, soak. Prints each fault, and at the end a
 if a promise was broken; `violations` in the summary says which one, and how.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random
@@ -17,7 +15,7 @@ import tempfile
 from importlib import import_module
 from pathlib import Path
 
-Option = tuple[str, object, str | None]
+type Option = tuple[str, object, str | None]
 """A flag, its default and its help."""
 
 SECONDS: Option = ("--seconds", 120.0, None)

@@ -1,7 +1,5 @@
 """Records the answers that a chaos test's clients got, and checks the dict against them."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Invariants of a bank, of duty rosters and of seats, which every state of the dict must satisfy. Pure functions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 Pure functions. All times are in seconds, by the same clock.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -50,7 +48,7 @@ class Expired:
     """The same for keys that may have been delayed by a kill or a pause of the leader."""
 
 
-Leaderless = Callable[[float, float], float]
+type Leaderless = Callable[[float, float], float]
 """Returns the longest time without a leader between two times, in seconds."""
 
 

@@ -3,15 +3,13 @@
 Pure functions. All times are in seconds, by the same clock.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from math import inf
 
-Window = tuple[float, float, frozenset[int]]
+type Window = tuple[float, float, frozenset[int]]
 """The start and end of a fault, and the pids of the processes that it affected."""
 
 AFTER_DEATH = 2.0  # if a holder dies, the next in line must have the lock within the ttl and this many seconds

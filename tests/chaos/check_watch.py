@@ -1,16 +1,14 @@
 """Checks that all watchers get the same changes: every change once, complete and in order. Pure functions."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-Events = list[list[Any]]
+type Events = list[list[Any]]
 """Each event is a list of kind, key, value and previous value."""
 
-State = dict[str, Any]
+type State = dict[str, Any]
 
 
 @dataclass

@@ -10,8 +10,6 @@ a watch misses or repeats a change; a client loses its lock or its registration;
 sees a change in one key, but not an earlier one in another; a client's copy differs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

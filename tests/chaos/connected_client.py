@@ -4,8 +4,6 @@ It follows the lines of its input. The first starts the load. For each "where", 
 of its node. Any other line stops the load, and the end of the input stops the watch.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -7,8 +7,6 @@ These are violations: a call fails; an increment is lost or applied twice; a nod
 clients; a client loses its session while it is open, or leaves it behind.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -4,8 +4,6 @@ The nodes are `replidict serve` with default options, and each new one has an em
 cluster of its own. The writes come from a connected program, which has to follow the cluster to its new addresses.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

@@ -7,8 +7,6 @@ leader; a lease ends while its process lives, or doesn't end in time after its d
 permanent.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from bisect import bisect_left, bisect_right

@@ -1,7 +1,5 @@
 """Injects faults into a chaos test's nodes, one at a time, and measures how soon all nodes serve again."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import time

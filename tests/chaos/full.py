@@ -6,8 +6,6 @@ still has the old dict. All values are overwritten, and every member takes a bac
 These are violations: a member dies; filling ends with anything but `DictFull`; deleting makes no room. Linux only.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -5,8 +5,6 @@ stop by itself; a write takes longer than `stall` seconds although the cluster h
 two election timeouts, which is one second. The limit is higher, so that the test doesn't fail on a busy machine.)
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import time

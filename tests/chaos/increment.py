@@ -4,8 +4,6 @@ The final value must include every acknowledged increment, and may include those
 may return the same value, and no call may return less than one that had ended before it began.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush
 from pathlib import Path

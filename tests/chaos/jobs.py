@@ -8,8 +8,6 @@ exactly once, or fail after exactly its maximum of attempts. In the last phase, 
 jobs kill their worker.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

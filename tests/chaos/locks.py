@@ -7,8 +7,6 @@ dies, and the next in line doesn't get the lock within the ttl plus two seconds;
 the end. The summary says how long it takes from a release until the next in line has the lock.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import suppress

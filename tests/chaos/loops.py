@@ -1,7 +1,5 @@
 """Threads that run in the chaos test's own process until they are stopped."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -4,8 +4,6 @@ These are violations: the node doesn't vote again by itself; an acknowledged wri
 differ; a counter is wrong; the history is not linearizable.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import time

@@ -6,8 +6,6 @@ A machine is a network namespace on a bridge, with a host name and a directory. 
 Nothing here changes the cluster's members: it only starts and destroys machines, and asks them what they see.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ It writes new keys all the time, and appends those that were acknowledged to `..
 standard input, it prints a line of JSON.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import socket

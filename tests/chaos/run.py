@@ -1,7 +1,5 @@
 """Runs a chaos test whose load is generated in the nodes' own processes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack

@@ -5,8 +5,6 @@ It is a violation if the application answers a request with an error of the dict
 `tests.chaos.workers` count, too.
 """
 
-from __future__ import annotations
-
 import random
 import signal
 import subprocess

@@ -6,8 +6,6 @@ takes too long, also after the node process was killed; a process, a socket or a
 ended.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

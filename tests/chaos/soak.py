@@ -8,8 +8,6 @@ that they are full after the first quarter of the run.
 These are violations: a call fails; memory, threads, descriptors, disk or the CPU time per round keep growing.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select
@@ -43,7 +41,7 @@ NOISE = {
 LEAST_ROUNDS = 100
 """In fewer rounds, the caches are still filling up, so growth is not judged."""
 
-Samples = dict[tuple[str, str], list[float]]
+type Samples = dict[tuple[str, str], list[float]]
 """The values after each round, by process or folder, and by figure."""
 
 

@@ -1,7 +1,5 @@
 """One program of the chaos test `soak`. It answers each line of its input with its figures, and ends with its input."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

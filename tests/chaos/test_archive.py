@@ -1,7 +1,5 @@
 """All machines and their disks are destroyed under load, and the cluster is restored from its archive."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The chaos test of connected clients: its checker finds errors, and short runs find none."""
 
-from __future__ import annotations
-
 import random
 import sys
 from dataclasses import replace

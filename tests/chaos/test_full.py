@@ -1,7 +1,5 @@
 """A short run of the chaos test `full`: members with little memory are filled with large values."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

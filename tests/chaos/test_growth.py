@@ -1,7 +1,5 @@
 """A short run of the chaos test `growth`: a cluster of processes grows and shrinks, under load and kills."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

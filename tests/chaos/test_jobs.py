@@ -1,7 +1,5 @@
 """The chaos test of jobs: its checker finds errors, and a short run on real processes finds none."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A cluster with `peers=` outlives its disks (see `lost_disks`)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

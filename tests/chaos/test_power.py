@@ -1,7 +1,5 @@
 """A few dozen power cuts, and the controls that show that they would notice a loss."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A cluster with `discover=` outlives all its machines (see `replacement`)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

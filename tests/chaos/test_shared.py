@@ -1,7 +1,5 @@
 """The chaos test of programs that share a dict: its checker finds errors, and a short run finds none."""
 
-from __future__ import annotations
-
 from math import inf
 from pathlib import Path
 from typing import Any

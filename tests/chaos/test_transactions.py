@@ -1,7 +1,5 @@
 """The chaos tests of transactions and increments: their checkers find errors, and short runs find none."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

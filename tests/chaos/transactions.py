@@ -5,8 +5,6 @@ it (write skew), or too many seats taken (phantoms). At the end, each transfer m
 all, in agreement with the answer that its client got.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from pathlib import Path

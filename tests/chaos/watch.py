@@ -7,8 +7,6 @@ or gets it twice, in part, out of order, or different from what another watcher 
 acknowledged and not applied; the changes of a watch don't add up to the content of the dict.
 """
 
-from __future__ import annotations
-
 import random
 import subprocess
 from collections.abc import Callable, Iterator, Sequence

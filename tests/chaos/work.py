@@ -5,8 +5,6 @@ loops in its own `begin`. The journal is a file, so it survives `kill -9`. It ha
 for its result. Times are `time.monotonic`, a clock that all processes of the machine share.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

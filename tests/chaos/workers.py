@@ -6,8 +6,6 @@ worker doesn't read its own writes, goes back to an older state, or misses a cha
 a worker takes too long to answer again after a kill; a process, a socket or a lock remains at the end.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os
@@ -152,7 +150,7 @@ class HostOfWorkers:
             return self._server.wait()
 
 
-Served = tuple[int, float, float]
+type Served = tuple[int, float, float]
 """A request that was answered: the worker's pid, and when the request began and ended."""
 
 

@@ -4,8 +4,6 @@ These are violations: an acknowledged write is lost or applied twice; the nodes 
 is not linearizable; a node stops; not all nodes serve again within 10 s after a fault.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

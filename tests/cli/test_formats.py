@@ -1,7 +1,5 @@
 """`import` reads a file correctly, or refuses it with the reason."""
 
-from __future__ import annotations
-
 import datetime as dt
 import io
 import json

@@ -1,7 +1,5 @@
 """What the command and the HTTP API say when the dict is full."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

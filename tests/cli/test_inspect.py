@@ -1,7 +1,5 @@
 """`replidict inspect`: shows what is on a stopped node's disk, and changes nothing there."""
 
-from __future__ import annotations
-
 import errno
 import json
 import random

@@ -1,7 +1,5 @@
 """The command `jobs`, and jobs in an export."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import sys

@@ -1,7 +1,5 @@
 """`replidict lock`, as a real process that runs real commands."""
 
-from __future__ import annotations
-
 import os
 import py_compile
 import random

@@ -1,7 +1,5 @@
 """The command `replidict`: its help, version and exit status."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import socket

@@ -3,8 +3,6 @@
 `test_console_examples.py` runs the examples of ordinary use in docs/reference/command.md.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

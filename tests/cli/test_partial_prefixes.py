@@ -1,7 +1,5 @@
 """`--partial`: commands that grant, delete or evict by a prefix that ends in a letter or digit."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.clusters import cluster

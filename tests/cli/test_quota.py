@@ -1,7 +1,5 @@
 """`replidict quota`."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

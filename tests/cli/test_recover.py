@@ -1,7 +1,5 @@
 """`replidict recover`: after a quorum was lost, the most complete disk becomes a new cluster."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """The command with access tokens: `replidict token`, `--token-file` and `REPLIDICT_TOKEN`."""
 
-from __future__ import annotations
-
 import json
 import logging
 import shlex

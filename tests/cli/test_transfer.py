@@ -1,7 +1,5 @@
 """`export` and `import`: what they do to a running node. `test_formats.py` tests how files are read."""
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

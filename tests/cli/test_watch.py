@@ -1,7 +1,5 @@
 """`replidict watch` and the requests that it sends. The command runs in its own process, the nodes in this one."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

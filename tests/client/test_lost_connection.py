@@ -1,7 +1,5 @@
 """What happens to the reads, watches and era of a process that is interrupted."""
 
-from __future__ import annotations
-
 from itertools import count
 from unittest import mock
 

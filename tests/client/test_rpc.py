@@ -1,7 +1,5 @@
 """Clients of running nodes: their requests are carried out, failures are reported, and no client disturbs the node."""
 
-from __future__ import annotations
-
 import _thread
 import socket
 import time

@@ -1,7 +1,5 @@
 """Extracts earlier releases from the project's Git history, to test them together with the current one."""
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Unpacks what earlier releases have written into `data/`."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from pathlib import Path

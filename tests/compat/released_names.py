@@ -3,8 +3,6 @@
 `python -m tests.compat.released_names tests/compat/data/RELEASE` writes both, for the release that is imported.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib.util
 import inspect

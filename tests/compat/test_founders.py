@@ -1,7 +1,5 @@
 """Clusters that 1.3.3 has created with `peers=`, during and after their upgrade, in real processes."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

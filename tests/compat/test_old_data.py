@@ -1,7 +1,5 @@
 """Directories, backups and automatic snapshots of earlier releases can still be opened, and have the same content."""
 
-from __future__ import annotations
-
 import os
 import queue
 import sqlite3

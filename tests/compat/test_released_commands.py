@@ -5,9 +5,9 @@ command that it does not know. It ignores fields that it does not know, and then
 others.
 """
 
-from __future__ import annotations
-
 import re
+from annotationlib import Format, get_annotations
+from collections import ChainMap
 from typing import get_args
 
 import msgspec
@@ -117,9 +117,7 @@ LEVELS = COMMANDS | {kind: vars(kind).get("level") for kind in (*get_args(cmd.Op
 
 def shape(kind: type[msgspec.Struct]) -> str:
     """Describe a command or operation as in `RELEASED`."""
-    given = {
-        name: text for base in reversed(kind.__mro__) for name, text in vars(base).get("__annotations__", {}).items()
-    }
+    given = ChainMap(*(get_annotations(base, format=Format.STRING) for base in kind.__mro__))
     fields = ", ".join(f"{name}: {given[name]}" for name in kind.__struct_fields__)
     return f"{kind.__name__} {kind.__struct_config__.tag} {fields}".rstrip()
 

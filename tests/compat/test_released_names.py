@@ -4,8 +4,6 @@
 with that release's own code. Never edit them.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import pickle

@@ -1,7 +1,5 @@
 """`tools.released_tests` excuses only the failures that have been explained."""
 
-from __future__ import annotations
-
 import pytest
 
 from tools import released_tests

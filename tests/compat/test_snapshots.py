@@ -1,7 +1,5 @@
 """Snapshots flow both ways between an earlier release and the current one, in real processes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ The old releases come from the project's history. The current nodes are told tha
 so it stands for whatever that level adds.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

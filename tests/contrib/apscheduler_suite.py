@@ -1,8 +1,6 @@
 """Runs APScheduler's own tests of job stores on `ReplidictJobStore`. `test_apscheduler.py` copies this file to
 an empty directory and runs it there, with APScheduler's tests as the package `tests`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """A Django site that caches its pages, keeps sessions, and puts jobs into a queue, all in the cluster at `NODES`."""
 
-from __future__ import annotations
-
 import os
 
 from django.conf import settings

@@ -1,8 +1,6 @@
 """Runs cachelib's own tests of caches on `ReplidictCache`. `test_cachelib.py` copies this file to an empty
 directory and runs it there, with cachelib's tests on the path."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

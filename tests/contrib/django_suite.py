@@ -5,8 +5,6 @@
 FOLDER contains the tests of a release of Django. PICKLE is "pickle" or "plain". DIRECTORY is that of the cache.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import unittest

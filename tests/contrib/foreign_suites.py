@@ -4,8 +4,6 @@ releases, but not in their wheels.
 `python -m tests.contrib.foreign_suites` downloads them (`make foreign-suites`).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -2,8 +2,6 @@
 `test_limits.py` copies this file to an empty directory and runs it there, with the tests of `limits` as the
 package `tests`."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import time

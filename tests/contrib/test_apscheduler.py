@@ -1,7 +1,5 @@
 """The job store for APScheduler: APScheduler's own tests, and what the store promises beyond them."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import logging

@@ -4,8 +4,6 @@ A node's memory levels off once its history and its log cache are full, which ta
 that too, pass `--effort=16` or more. `-s` shows the figures.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The cache for cachelib: cachelib's own tests, and what the cache promises beyond them."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """`contrib.celery.Scheduler`, tick by tick: several beats in this process, with a clock that the test sets."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

@@ -1,7 +1,5 @@
 """Real `celery beat` processes, which are killed, paused and stopped."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Adapters that connect to a cluster instead of opening a directory."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack, suppress
 

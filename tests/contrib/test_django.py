@@ -1,7 +1,5 @@
 """The cache for Django: Django's own tests, and what the cache promises beyond them."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The store for py-key-value-aio: a comparison with the library's `MemoryStore`, and what it promises beyond that."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

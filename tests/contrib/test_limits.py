@@ -1,7 +1,5 @@
 """The storages for `limits`: the library's own tests, and what the storages promise beyond them."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """`max_bytes` of the caches for Django and cachelib."""
 
-from __future__ import annotations
-
 import shlex
 from types import SimpleNamespace
 

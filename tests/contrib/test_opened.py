@@ -1,7 +1,5 @@
 """What several adapters have in common: how they open a dict, what their errors show, and what caches keep."""
 
-from __future__ import annotations
-
 import asyncio
 import doctest
 import pickle

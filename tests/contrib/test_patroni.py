@@ -1,7 +1,5 @@
 """The store for Patroni: what Patroni expects of a DCS, the section `replidict:`, and the launchers."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """Three real Patronis with real PostgreSQL, each with an embedded member."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.patroni import machines, postgresql_programs, primary_of, wait_for

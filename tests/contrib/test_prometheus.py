@@ -1,7 +1,5 @@
 """The collector for Prometheus exports the metrics of `GET /metrics` for a node in the program's own process."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Adapters that connect with an access token."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import traceback

@@ -1,7 +1,5 @@
 """The driver for tooz: the library's own tests, and what the driver promises beyond them."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import subprocess
 import sys

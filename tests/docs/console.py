@@ -7,8 +7,6 @@ command are its output. Free ports take the place of those on the page. Of what 
 sizes, indices), only the form is compared. "..." stands for any output.
 """
 
-from __future__ import annotations
-
 import doctest
 import os
 import re

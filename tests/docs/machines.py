@@ -6,8 +6,6 @@ So all traffic stays there, and everything disappears with them. A machine is a 
 container is another one behind it, in which the machine's name resolves to the container's own address.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -5,8 +5,6 @@ the sources of an earlier release, the cluster begins with that release and `--p
 and gets a new IP address at every start: IPv4 with an earlier release, and otherwise IPv6.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -4,8 +4,6 @@ A machine is a shell with a folder and ports of its own, which take the place of
 stand in for `systemctl` and `runuser`, and the current user for the user `replidict`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import textwrap

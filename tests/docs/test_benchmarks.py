@@ -1,7 +1,5 @@
 """The benchmark suite runs, cleans up after itself, and computes its figures correctly. No test depends on speed."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import logging

@@ -1,7 +1,5 @@
 """The functions, tests, mutants and messages that the manual's tables cite exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The console examples in the documentation: each command is run, and must print what the page shows."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`examples/copy_store.py` copies diskcaches, shelves and sqlitedicts into a dict."""
 
-from __future__ import annotations
-
 import dbm.dumb
 import pickle
 import re

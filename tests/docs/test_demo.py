@@ -1,7 +1,5 @@
 """The demo and the examples, run as a user runs them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

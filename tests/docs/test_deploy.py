@@ -1,8 +1,6 @@
 """The files in deploy/, which docs/operations/containers.md describes. The containers' commands run as processes on
 loopback."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 A method of `replidict.aio` may leave explanations to the method of the same name for threads.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import builtins
@@ -159,7 +157,7 @@ def test_a_method_says_what_goes_in_and_out(name: str) -> None:
     sections = sections_of(METHODS[name])
     assert named_in(sections.get("Args", "")) == arguments_of(method)
     begins = re.search(r"\breturn\b", sections[""].strip().split("\n")[0], re.IGNORECASE)
-    assert inspect.signature(method).return_annotation == "None" or "Returns" in sections or begins
+    assert inspect.signature(method).return_annotation is None or "Returns" in sections or begins
     assert ("Raises" in sections) == (name not in NEVER_RAISES)
     errors = named_in(sections.get("Raises", ""))
     assert [each for each in errors if not hasattr(replidict, each) and not hasattr(builtins, each)] == []

@@ -1,7 +1,5 @@
 """PySyncObj loses confirmed writes as docs/internals/raft.md says, and replidict keeps them in the same story."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections import defaultdict, deque

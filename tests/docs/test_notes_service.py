@@ -1,7 +1,5 @@
 """Runs `examples/notes_service.py` on three hosts, and kills each of them under load."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The documentation matches the code. Every Python block in README.md and docs/ is run."""
 
-from __future__ import annotations
-
 import ast
 import doctest
 import io

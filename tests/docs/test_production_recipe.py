@@ -1,7 +1,5 @@
 """The manual's recipes for production: `peers` lists the machines, or `discover` with `voter_count` as their number."""
 
-from __future__ import annotations
-
 import re
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """The code that makes the figures of benchmarks/RESULTS.md still runs, and confirms what the page says."""
 
-from __future__ import annotations
-
 from statistics import median
 
 import pytest

@@ -1,7 +1,5 @@
 """The documentation site: the reference has every public name, and no link within the project is dead."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

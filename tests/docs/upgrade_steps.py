@@ -1,7 +1,5 @@
 """The changes that the changelog asks of somebody who has copied the previous release's examples."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import NamedTuple

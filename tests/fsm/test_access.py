@@ -1,7 +1,5 @@
 """The state machine keeps access tokens, and lets their sessions touch only what the token allows."""
 
-from __future__ import annotations
-
 import sys
 from contextvars import copy_context
 from decimal import Decimal

@@ -1,8 +1,6 @@
 """The codec keeps values faithfully (guarantee: Type-preserving), without pickle (guarantee: Protected), by the rules
 of `replidict.fsm.values.codec`."""
 
-from __future__ import annotations
-
 import copy
 import datetime as dt
 import math

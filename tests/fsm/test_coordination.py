@@ -1,8 +1,6 @@
 """Ttls, leases, locks and fences of the state machine, compared with a simple model
 (guarantee: Safe expiry and locks)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from copy import deepcopy
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The digest of a state depends only on the state, not on how it was reached."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from random import Random
 from typing import Any

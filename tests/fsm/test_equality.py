@@ -1,7 +1,5 @@
 """Whether keys or values are equal doesn't depend on the machine and its settings (guarantee: Identical everywhere)."""
 
-from __future__ import annotations
-
 import datetime as dt
 import os
 import subprocess

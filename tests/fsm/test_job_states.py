@@ -1,7 +1,5 @@
 """Failed jobs, limits, unique names, transactions and destroying, in the state machine from feature level 4 on."""
 
-from __future__ import annotations
-
 import sys
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """The index of keys in order: it is correct even if keys change while it is filled, and exists only if it is needed."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The state machine finds ranges of keys by itself: exactly, without the readers' index, and without a scan."""
 
-from __future__ import annotations
-
 from itertools import chain
 from random import Random
 from unittest import mock

@@ -1,7 +1,5 @@
 """The table of leases: the order of a lease's keys, and the leases of access tokens."""
 
-from __future__ import annotations
-
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.guard import LEASES_END_WITHIN
 from replidict.fsm.values.codec import encode_key

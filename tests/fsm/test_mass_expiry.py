@@ -1,7 +1,5 @@
 """However much is due, one log entry ends only a piece of it, and the same piece on every node."""
 
-from __future__ import annotations
-
 import zlib
 from itertools import chain
 from random import Random

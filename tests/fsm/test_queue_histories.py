@@ -1,7 +1,5 @@
 """Random histories of two queues and a stream, at each feature level that has changed their rules."""
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter
 from random import Random

@@ -1,7 +1,5 @@
 """Streams and queues in the state machine, compared with a simple model."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import Any

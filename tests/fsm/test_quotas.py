@@ -1,7 +1,5 @@
 """Quotas in the state machine: a model that counts from scratch, and the bound on the work of one entry."""
 
-from __future__ import annotations
-
 import sys
 import tracemalloc
 from collections import Counter

@@ -1,7 +1,5 @@
 """The size of the dict, and the limit on it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The state machine alone: it can handle any command, is deterministic, and applies each batch once."""
 
-from __future__ import annotations
-
 import datetime as dt
 import sys
 from collections.abc import Hashable

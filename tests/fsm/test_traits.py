@@ -1,7 +1,5 @@
 """Each operation declares what it touches, opens and costs, and the declaration agrees with what it does."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import get_args
 

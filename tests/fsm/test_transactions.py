@@ -1,7 +1,5 @@
 """Transactions and increments in the state machine: all or nothing, with the same result on every node."""
 
-from __future__ import annotations
-
 import decimal
 import math
 import sys

@@ -1,7 +1,5 @@
 """The HTTP API with the cluster's access tokens."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """The HTTP API, one request at a time: values, keys, conditions, listings, transactions, expiry and errors."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """The API alone and inside other applications: root paths, and writes from other sites."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """The status page without a browser: its files, the stream that it reads, and the app inside another application."""
 
-from __future__ import annotations
-
 import re
 import time
 from contextlib import ExitStack

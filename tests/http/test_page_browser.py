@@ -1,7 +1,5 @@
 """The status page in headless Chromium: what it shows, and how it follows an election."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

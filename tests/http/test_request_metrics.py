@@ -1,7 +1,5 @@
 """The metrics of requests read like those that `prometheus_client` would make."""
 
-from __future__ import annotations
-
 import pytest
 from prometheus_client import Counter, Gauge, Histogram, metrics
 

@@ -1,7 +1,5 @@
 """`replidict serve`, as users run it: with processes, curl and signals."""
 
-from __future__ import annotations
-
 import os
 import re
 import resource

@@ -1,7 +1,5 @@
 """`replidict serve --discover`, in real processes that are killed."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

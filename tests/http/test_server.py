@@ -1,7 +1,5 @@
 """The HTTP server over real sockets: slow, greedy and malformed clients, too many connections, and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """`replidict serve` notifies systemd (`Type=notify`), through a real datagram socket."""
 
-from __future__ import annotations
-
 import logging
 import signal
 import socket

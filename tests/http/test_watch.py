@@ -1,7 +1,5 @@
 """GET /watch over real sockets: events, resuming, limits, and how a stream ends."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

@@ -1,7 +1,5 @@
 """When a read needs no confirmation, and what a write that has timed out says about its outcome."""
 
-from __future__ import annotations
-
 from contextvars import copy_context
 from itertools import product
 from unittest.mock import Mock

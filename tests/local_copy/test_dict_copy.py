@@ -1,7 +1,5 @@
 """What every kind of copy shows to its readers, and when."""
 
-from __future__ import annotations
-
 from random import Random
 from unittest.mock import Mock
 

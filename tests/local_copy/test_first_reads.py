@@ -1,7 +1,5 @@
 """A node that has just been opened withholds its copy until a leader has confirmed it."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import contextmanager

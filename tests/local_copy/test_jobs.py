@@ -1,7 +1,5 @@
 """A request for a job passes on all that the worker has asked for."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """A read of several keys shows one moment, and doesn't start over, wherever other changes come in between."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable

@@ -1,8 +1,6 @@
 """A process keeps its leases while it can renew them, and gives them up before the cluster may end them (guarantee:
 Safe expiry and locks)."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import count
 from types import SimpleNamespace

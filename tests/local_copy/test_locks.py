@@ -1,8 +1,6 @@
 """A process believes that it holds a lock only while it does, and leaves no request behind (guarantee: Safe expiry and
 locks)."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """A write is applied at most once and in order, and its caller is told the truth, whatever happens to its command."""
 
-from __future__ import annotations
-
 import weakref
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A linearizable read continues only when the copy has reached a read index that was requested after the read began."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from types import SimpleNamespace

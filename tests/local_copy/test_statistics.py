@@ -1,7 +1,5 @@
 """A node's statistics for the last few minutes: writes, latencies and elections."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A write doesn't destroy a value that the program has missed, because it read its copy without a leader."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The generators with which threads and coroutines wait for a node."""
 
-from __future__ import annotations
-
 import pytest
 
 from replidict import NotCommitted, ReadTimeout, ReplicatedDict

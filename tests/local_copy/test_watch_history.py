@@ -1,7 +1,5 @@
 """The history of a node: what cursors read while changes are written and dropped, and snapshots are installed."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 import threading

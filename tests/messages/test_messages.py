@@ -1,7 +1,5 @@
 """Invalid messages are refused when they are decoded, and those of older releases keep their meaning."""
 
-from __future__ import annotations
-
 import importlib
 import math
 import pkgutil

@@ -1,7 +1,5 @@
 """`archive=` with real nodes: who uploads and when, what a failing archive costs, and starting over an old archive."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

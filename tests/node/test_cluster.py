@@ -1,8 +1,6 @@
 """Three nodes are one dict, whichever of them is asked, and whichever is missing
 (guarantees: Durable, Linearizable, Exactly once, Atomic, Identical everywhere)."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

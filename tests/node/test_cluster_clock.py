@@ -1,7 +1,5 @@
 """When a follower adopts the leader's time, what it records for its next run, and how it goes on as the leader."""
 
-from __future__ import annotations
-
 import shutil
 from types import SimpleNamespace
 from unittest import mock

@@ -1,7 +1,5 @@
 """Processes are killed under load and while they create their database. No acknowledged write is lost."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The cluster's feature level, as users notice it. In these tests, `pop` needs the latest level."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -2,8 +2,6 @@
 loss of a machine. `tests/simulator/test_histories.py` shows that histories never mix. Only the releases before 2.0
 could begin a second one."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterator

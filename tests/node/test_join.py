@@ -1,7 +1,5 @@
 """Membership changes and leadership transfers, with real nodes that use real connections."""
 
-from __future__ import annotations
-
 import queue
 import re
 import socket

@@ -1,7 +1,5 @@
 """What happens when a node's process runs out of memory."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

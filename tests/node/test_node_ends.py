@@ -1,7 +1,5 @@
 """Any exception in a node's thread stops the node: waiting calls fail, its status says so, and it can be closed."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

@@ -1,8 +1,6 @@
 """The first start with `peers=`, and mistakes in that list, with real nodes. `tests/simulator/mutants/peer_lists.py`
 shows that each rule is needed."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

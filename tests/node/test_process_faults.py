@@ -1,7 +1,5 @@
 """Real processes whose disk is full."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack, suppress
 from pathlib import Path

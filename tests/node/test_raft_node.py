@@ -1,7 +1,5 @@
 """What a node must hold back or forget, so that nobody sees a state that is outdated or not committed."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

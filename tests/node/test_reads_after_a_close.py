@@ -1,7 +1,5 @@
 """A node that was closed is readable when it starts without a majority, and its plain reads never go back."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

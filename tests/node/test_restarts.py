@@ -1,7 +1,5 @@
 """What a node concludes from being reopened: how long it was down, and that its previous process is dead."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

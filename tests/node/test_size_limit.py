@@ -1,7 +1,5 @@
 """The limit on the size of the dict: where it comes from, and what programs see when it is reached."""
 
-from __future__ import annotations
-
 import re
 from contextlib import ExitStack
 from dataclasses import replace

@@ -1,8 +1,6 @@
 """A member whose state differs is found and stops (guarantee: Identical everywhere). These tests change rows or
 commands of whole nodes."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The engine: which steps it takes, how it applies entries, and how it handles connections and lists of members."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import sqlite3
@@ -39,7 +37,7 @@ from replidict.version import LEVEL
 from tests.simulator.member_scenarios import complete_change
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import put, until, wait_for_leader
-from tests.support.raft_parts import OPTIONS, TIMEOUT, AtOnce, Listener, Received, Recorder, address, entries
+from tests.support.raft_parts import OPTIONS, TIMEOUT, AtOnce, Listener, Recorder, address, entries
 from tests.support.storage import open_rig
 
 
@@ -265,7 +263,7 @@ class Rig:
         self.engine.on_message(name, message)
         self.run()
 
-    def sent(self, name: str, kind: type[Received]) -> list[Received]:
+    def sent[Received: Message](self, name: str, kind: type[Received]) -> list[Received]:
         return [each for receiver, each in self.network.sent if address(receiver) == name and type(each) is kind]
 
     def follow(self, log: str = "", committed: int = 0) -> None:

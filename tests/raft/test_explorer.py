@@ -1,7 +1,5 @@
 """Raft keeps its guarantees in every order of events within small bounds, and the explorer would notice otherwise."""
 
-from __future__ import annotations
-
 import pytest
 
 from replidict.testing.simulator.loop import Violation

@@ -1,7 +1,5 @@
 """The rules for bootstrapping a cluster by discovery, where the simulator can't tell a violation from bad luck."""
 
-from __future__ import annotations
-
 from replidict.messages.discovery_messages import ADDRESSES_MAX, Founding, NodeReport, Promises
 from replidict.raft.policy.founding import DEFERRED_ROUNDS, SILENT_ROUNDS, Ask, Newcomer
 from replidict.storage.schema import Identity

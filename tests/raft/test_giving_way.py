@@ -1,7 +1,5 @@
 """A node that grants a pre-vote lets the candidate go first, but only briefly, and not often."""
 
-from __future__ import annotations
-
 import pytest
 
 from replidict.messages.peer_messages import RequestVote, VoteReply

@@ -1,7 +1,5 @@
 """How a node detects that the leader's process has ended, and what it does then, as tables."""
 
-from __future__ import annotations
-
 import pytest
 
 from replidict.messages.peer_messages import Fitness, RequestVote, VoteReply

@@ -1,8 +1,6 @@
 """How a follower's log is made equal to the leader's, and what is committed, as tables (Raft 5.3, 5.4.2, figures 2, 7
 and 8)."""
 
-from __future__ import annotations
-
 import pytest
 
 from replidict.errors import StorageError

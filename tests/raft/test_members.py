@@ -1,7 +1,5 @@
 """How membership changes are refused, made and answered, as tables (thesis 4.1, 4.2)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Which messages a node sends after a commit to disk, and how its peers follow the configurations in its log."""
 
-from __future__ import annotations
-
 import pytest
 from pysyncobj.node import Node
 

@@ -1,8 +1,6 @@
 """When a leader may answer a read, and how a follower asks it, as tables (thesis 6.4; 3.10 for leadership
 transfers)."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """What a leader sends to its followers and when, what they report to each other, and how commands reach the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 

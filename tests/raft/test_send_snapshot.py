@@ -1,7 +1,5 @@
 """How a leader sends a snapshot, whatever happens to the connection, the follower and its own office (figure 13)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """What a node knows about itself and its peers: their addresses, their progress, and the rounds that they answer."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from math import inf

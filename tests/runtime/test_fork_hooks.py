@@ -1,7 +1,5 @@
 """A forked child closes the locks and sockets that it inherits, so nobody mistakes it for its parent."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """Finding out how much memory a process may use."""
 
-from __future__ import annotations
-
 import ctypes
 import subprocess
 import sys

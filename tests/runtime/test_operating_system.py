@@ -1,7 +1,5 @@
 """Functions that hide the differences between operating systems. `make windows` runs these tests, too."""
 
-from __future__ import annotations
-
 import errno
 import os
 import select

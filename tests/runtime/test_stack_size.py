@@ -1,7 +1,5 @@
 """The package's threads have a stack size of their own, and the program keeps its choice for its threads."""
 
-from __future__ import annotations
-
 import _thread
 import os
 import threading

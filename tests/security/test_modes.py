@@ -1,7 +1,5 @@
 """Where a node may listen, and which certificates and secrets it accepts."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

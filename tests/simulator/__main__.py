@@ -1,7 +1,5 @@
 """`python -m tests.simulator --seeds 100`: run seeds, print a summary, and show the last steps of a run that failed."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

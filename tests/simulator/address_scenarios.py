@@ -1,7 +1,5 @@
 """Scenarios in which members change their addresses. `moves` has the random runs."""
 
-from __future__ import annotations
-
 from tests.simulator import autopilot_scenarios as autopilot
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clones import Clone

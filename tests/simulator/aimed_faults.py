@@ -4,8 +4,6 @@ These events are brief, so a fault at a random time hardly ever hits one. An aim
 receiver of a message, at about the time when the message arrives.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

@@ -4,8 +4,6 @@ With all kinds at once, a cluster would hardly ever make progress. So each seed 
 and leaves time between faults, in some seeds more than in others.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Scenarios of a cluster that uses `discover` (see `scenarios`). Each begins with the cluster's founders as voters."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

@@ -5,8 +5,6 @@ skew), and no more seats are taken than exist (phantoms). The results that the t
 serializable, which `tests.support.linearizability` checks.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

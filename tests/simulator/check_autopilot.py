@@ -10,11 +10,8 @@ is what `voter_count` stands for. The leader can't know what has happened a mome
 the benefit of the doubt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
-from typing import TYPE_CHECKING
 
 from replidict.fsm import commands as cmd
 from replidict.fsm.autopilot_state import MemberChange
@@ -24,9 +21,7 @@ from replidict.raft.configurations import MemberSet
 from replidict.raft.policy.votes import STABLE_MAX
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.machines import Machine
-
-if TYPE_CHECKING:
-    from tests.simulator.checked_cluster import Cluster
+lazy from tests.simulator.checked_cluster import Cluster
 
 STEADY = 4.0
 """In seconds. A node that does not look at its peers for this long starts counting silence anew."""

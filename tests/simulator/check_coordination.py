@@ -8,11 +8,8 @@
 - A write with the token of an exclusive lock is not applied after the lock has been granted again.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import chain
-from typing import TYPE_CHECKING
 
 from replidict.errors import LockLost
 from replidict.fsm import commands as cmd
@@ -20,10 +17,8 @@ from replidict.fsm.outcomes import BatchApplied, Outcome
 from replidict.fsm.values.codec import decode
 from replidict.local_copy.locks import LockRequest, RequestState
 from replidict.testing.simulator.loop import Violation
-
-if TYPE_CHECKING:
-    from tests.simulator.checked_cluster import Cluster
-    from tests.simulator.machines import Machine
+lazy from tests.simulator.checked_cluster import Cluster
+lazy from tests.simulator.machines import Machine
 
 DRIFT = 1.1
 """The maximum rate of a clock."""

@@ -1,19 +1,13 @@
 """Invariants of elections (Raft, figure 3; thesis 4 and 6.4.1)."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from replidict.messages.peer_messages import Message
 from replidict.storage import schema
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.disk import disk_of
-
-if TYPE_CHECKING:
-    from tests.simulator.check_logs import LogChecks
-    from tests.simulator.check_members import MemberChecks
-    from tests.simulator.checked_cluster import Cluster
-    from tests.simulator.machines import Machine
+lazy from tests.simulator.check_logs import LogChecks
+lazy from tests.simulator.check_members import MemberChecks
+lazy from tests.simulator.checked_cluster import Cluster
+lazy from tests.simulator.machines import Machine
 
 
 class ElectionChecks:

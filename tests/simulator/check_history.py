@@ -1,9 +1,6 @@
 """Invariants of the local history: it misses no entry, and replaying it gives the state."""
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING
 
 from replidict.errors import StorageError
 from replidict.fsm.values.codec import DEFAULT_CODEC
@@ -13,11 +10,9 @@ from replidict.storage.archive.places import Folder
 from replidict.storage.archive.replay import Replay
 from replidict.storage.archive.sources import Contents
 from replidict.testing.simulator.loop import Violation
-
-if TYPE_CHECKING:
-    from tests.simulator.check_states import StateChecks
-    from tests.simulator.checked_cluster import Cluster
-    from tests.simulator.machines import Machine
+lazy from tests.simulator.check_states import StateChecks
+lazy from tests.simulator.checked_cluster import Cluster
+lazy from tests.simulator.machines import Machine
 
 CATCHING_UP = 5.0
 """How long a node may take to close a gap in its history with a snapshot, in seconds."""

@@ -1,19 +1,13 @@
 """Invariants of the feature level: no node gets data that its release can't read, and no command is used before its
 level."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from replidict.fsm import commands as cmd
 from replidict.storage.schema import level_of
 from replidict.testing.simulator.loop import Violation
 from replidict.version import OLDEST
 from tests.simulator.disk import Row, Write, disk_of
-
-if TYPE_CHECKING:
-    from tests.simulator.checked_cluster import Cluster
-    from tests.simulator.machines import Machine
+lazy from tests.simulator.checked_cluster import Cluster
+lazy from tests.simulator.machines import Machine
 
 
 def needed(command: bytes) -> int:

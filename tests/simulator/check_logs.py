@@ -1,19 +1,14 @@
 """Invariants of the log: log matching, durability and commitment (Raft, figure 3)."""
 
-from __future__ import annotations
-
 import zlib
-from typing import TYPE_CHECKING
 
 from replidict.messages.peer_messages import AppendReply, SnapshotReply
 from replidict.storage import schema
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.disk import Row, Write, disk_of
-
-if TYPE_CHECKING:
-    from tests.simulator.check_members import MemberChecks
-    from tests.simulator.checked_cluster import Cluster
-    from tests.simulator.machines import Machine
+lazy from tests.simulator.check_members import MemberChecks
+lazy from tests.simulator.checked_cluster import Cluster
+lazy from tests.simulator.machines import Machine
 
 
 class LogChecks:

@@ -4,11 +4,8 @@ Members are identified by node id, not by address. A replaced disk is a new memb
 holding its entries.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from replidict.fsm import commands as cmd
 from replidict.messages.peer_messages import AddMember, Change, Entry, RemoveMember
@@ -16,9 +13,7 @@ from replidict.raft.configurations import MemberSet
 from replidict.storage.log import CachedLog
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.disk import CheckedDisk, Shadow
-
-if TYPE_CHECKING:
-    from tests.simulator.machines import Machine
+lazy from tests.simulator.machines import Machine
 
 
 class MemberChecks:

@@ -1,12 +1,10 @@
 """Invariants of the state: it is the same on all nodes, each write takes effect once, and nodes are as fresh as they
 claim."""
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_right
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -15,12 +13,10 @@ from replidict.fsm.outcomes import BatchApplied, Outcome
 from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy.dict_copy import LEADER_WAIT
 from replidict.testing.simulator.loop import Violation
-
-if TYPE_CHECKING:
-    from tests.simulator.check_logs import LogChecks
-    from tests.simulator.check_watches import WatchChecks
-    from tests.simulator.checked_cluster import Cluster
-    from tests.simulator.machines import Machine
+lazy from tests.simulator.check_logs import LogChecks
+lazy from tests.simulator.check_watches import WatchChecks
+lazy from tests.simulator.checked_cluster import Cluster
+lazy from tests.simulator.machines import Machine
 
 _encode = msgspec.msgpack.Encoder().encode
 

@@ -1,12 +1,9 @@
 """Invariants of watches. A separate model derives all changes from the commands and their results, and checks what
 watchers get against them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING
 
 from replidict.fsm import commands as cmd
 from replidict.fsm.outcomes import BatchApplied, KeyChange, Outcome
@@ -15,14 +12,12 @@ from replidict.fsm.values.codec import decode, encode
 from replidict.fsm.values.equality import canonical_key
 from replidict.local_copy.watch_history import Interest
 from replidict.testing.simulator.loop import Violation
-
-if TYPE_CHECKING:
-    from tests.simulator.machines import Machine
+lazy from tests.simulator.machines import Machine
 
 LEASED = encode("leased")
 """The value of the keys that are attached to a lease."""
 
-Told = tuple[str, bytes, bytes | None, bytes | None]
+type Told = tuple[str, bytes, bytes | None, bytes | None]
 """(kind, encoded key, value, previous value)"""
 
 

@@ -1,7 +1,5 @@
 """A simulated cluster whose invariants are checked at every step."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import override

@@ -9,8 +9,6 @@ Rules:
    effect.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field

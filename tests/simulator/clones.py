@@ -4,8 +4,6 @@ A clone is a real node. The checker doesn't observe it, because it is expected t
 connected to anybody who could know of the original.
 """
 
-from __future__ import annotations
-
 import copy
 import tempfile
 from pathlib import Path

@@ -10,8 +10,6 @@ Rules:
 5. A frame that exceeds `Network.mtu` waits as in a blocked direction, and holds up those behind it.
 """
 
-from __future__ import annotations
-
 import random
 import traceback
 from collections import deque

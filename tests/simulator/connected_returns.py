@@ -1,7 +1,5 @@
 """Scenarios in which a connected process prefers the addresses that it was given, and returns to them."""
 
-from __future__ import annotations
-
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import ConnectedProcess, both_ways, connected, wait

@@ -1,7 +1,5 @@
 """Scenarios with connected processes: old copies, rollbacks and slow lines (see `scenarios`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

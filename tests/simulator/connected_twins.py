@@ -1,7 +1,5 @@
 """Scenarios in which the memory of a connected process is saved, and restored while the original keeps running."""
 
-from __future__ import annotations
-
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import encode, encode_key
 from replidict.local_copy.locks import HELD, LockSpec

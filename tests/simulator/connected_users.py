@@ -15,8 +15,6 @@ Rules:
    given more and more prefixes.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Scenarios with clones, slow lines and broken links (see `scenarios`)."""
 
-from __future__ import annotations
-
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.network import SILENCE_TIMEOUT
 from tests.simulator.checked_cluster import Cluster

@@ -1,7 +1,5 @@
 """Scenarios with ttls and locks (see `scenarios`)."""
 
-from __future__ import annotations
-
 from replidict.errors import LockLost
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import encode, encode_key

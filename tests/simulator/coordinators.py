@@ -9,8 +9,6 @@ Rules:
 3. At the end, all processes release everything. Soon after the longest ttl, nothing may be left.
 """
 
-from __future__ import annotations
-
 import random
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Runs the steps of a repair on a simulated machine, for `repairs` and `repair_scenarios`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf

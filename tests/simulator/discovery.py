@@ -14,8 +14,6 @@ Besides the invariants of `founding` and `invariants`, which include those of `c
 With `--no-engine`, the seeds are those of `founding`, which have lists that don't overlap, and more lost disks.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import time

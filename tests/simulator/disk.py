@@ -8,12 +8,10 @@ Rules:
    immediately. At the end of a run, the shadow itself is checked against the tables.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple, TypeAlias, override
+from typing import Any, Literal, NamedTuple, override
 
 import msgspec
 
@@ -22,7 +20,7 @@ from replidict.storage.directory import InitialState
 from replidict.storage.log import ENTRY_BITS, log_rows
 from tests.simulator.machines import CountingDisk, Crash, Machine
 
-Point = Literal["begin", "write", "commit", "committed"]
+type Point = Literal["begin", "write", "commit", "committed"]
 POINTS: tuple[Point, ...] = ("begin", "write", "commit", "committed")
 
 
@@ -68,7 +66,7 @@ class Row(NamedTuple):
     crc: int
 
 
-Write: TypeAlias = "Row | int | schema.Vote | schema.LogStart"
+type Write = Row | int | schema.Vote | schema.LogStart
 """A log entry that was stored, the index of one that was deleted, or a fact that was stored."""
 
 _TRIGGERS = """

@@ -5,8 +5,6 @@ The seed decides which node and which row. The nodes that differ must stop in ti
 checks of the state ignore them.
 """
 
-from __future__ import annotations
-
 import random
 import sqlite3
 from collections.abc import Callable, Sequence

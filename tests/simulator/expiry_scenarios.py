@@ -1,7 +1,5 @@
 """Scenarios with outages, restarts, and many keys that expire together (see `scenarios`)."""
 
-from __future__ import annotations
-
 from replidict.fsm import commands as cmd
 from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.fsm.values.codec import encode, encode_key

@@ -1,7 +1,5 @@
 """Scenarios in which a leader's process ends, or seems to end (see `scenarios`)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import permutations
 

@@ -15,8 +15,6 @@ Invariants:
 - Progress: after the last fault, all nodes become members, unless too many disks were lost.
 """
 
-from __future__ import annotations
-
 import random
 from abc import ABC, abstractmethod
 from collections import Counter
@@ -37,7 +35,7 @@ TIMEOUT = 2.0
 ALIAS = "also-"
 """With this in front, an address leads to the same machine."""
 
-Admitted = Callable[[InitialState | str], None]
+type Admitted = Callable[[InitialState | str], None]
 
 
 class Host(ABC):

@@ -8,8 +8,6 @@ Rules:
 3. A removed node hears that it was removed, and stops, if it knows a current member by its address and node id.
 """
 
-from __future__ import annotations
-
 import random
 
 from replidict.fsm import commands as cmd

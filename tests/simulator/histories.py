@@ -18,8 +18,6 @@ Releases before 2.0 made every empty directory a founder at once, so two histori
 mix, so some searches create the first directories, or all of them, as those releases did.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import logging
@@ -65,7 +63,7 @@ OPTIONS = Options(snapshot_retain=0, election_timeout=1.0, heartbeat=0.3)
 SETTLE = 12.0
 """Longer than an election and the replacement of two nodes, in simulated seconds."""
 
-Keys = tuple[str, ...]
+type Keys = tuple[str, ...]
 """Acknowledged keys, in the order in which they were written."""
 
 

@@ -1,7 +1,5 @@
 """Stories about the local history. Each ends with a replay of every node's history."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from replidict.testing.simulator.loop import Violation

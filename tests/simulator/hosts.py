@@ -1,7 +1,5 @@
 """Does for simulated machines what the thread of `node.cluster.discovery` does for a real node."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from contextlib import closing

@@ -29,10 +29,8 @@ The cost of each check is proportional to what has changed.
 - First reads: a node shows everything that was committed before it started, unless it has waited in vain for a leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, override
+from typing import override
 
 from replidict.fsm.outcomes import Outcome
 from replidict.messages.peer_messages import (
@@ -59,9 +57,7 @@ from tests.simulator.check_states import StateChecks
 from tests.simulator.check_watches import WatchChecks
 from tests.simulator.disk import Write, disk_of
 from tests.simulator.machines import Machine, Observer
-
-if TYPE_CHECKING:
-    from tests.simulator.checked_cluster import Cluster
+lazy from tests.simulator.checked_cluster import Cluster
 
 
 class _View:

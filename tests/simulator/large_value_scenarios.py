@@ -1,7 +1,5 @@
 """Scenarios with large values: each is stored once, as long as a row of the log or of the state table refers to it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

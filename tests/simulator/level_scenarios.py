@@ -1,7 +1,5 @@
 """Scenarios with nodes of different releases (see `scenarios`)."""
 
-from __future__ import annotations
-
 import random
 
 from replidict.messages import copy_messages as msg

@@ -1,7 +1,5 @@
 """Sets constants of the package to values drawn by the seed. Small values make rare code paths common."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager

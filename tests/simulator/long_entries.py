@@ -1,7 +1,5 @@
 """Makes some log entries take long to apply, so that nodes send their signs of life in the middle of a step."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

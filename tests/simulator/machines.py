@@ -8,8 +8,6 @@ Rules:
    The tests check that no member stops with this error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Scenarios in which members join and leave (see `scenarios`)."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 
@@ -23,7 +21,7 @@ from tests.simulator.machines import Machine
 from tests.simulator.operators import Operator
 from tests.simulator.scenarios import leader, put, until, wait_for_leader, without_handovers
 
-Reply = list[tuple[Verdict, str]]
+type Reply = list[tuple[Verdict, str]]
 
 
 def request_change(machine: Machine, wanted: AddMember | RemoveMember) -> Reply:

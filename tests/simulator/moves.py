@@ -12,8 +12,6 @@ Besides the invariants of `invariants`, which count votes and entries by node id
 - Every acknowledged write is on every machine in the end.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import time

@@ -15,8 +15,6 @@ Rules:
    receiver drops the silent connection. A new connection works until its first large message.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable

@@ -11,8 +11,6 @@ Rules:
 4. Every change that was begun is finished, even after the last fault.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Generator
 from functools import partial
@@ -34,8 +32,8 @@ HEARD_LATE = 5.0
 PAUSE = 0.1
 """Seconds between two requests."""
 
-Reply = Verdict | None
-Task = Generator[float]
+type Reply = Verdict | None
+type Task = Generator[float]
 """A generator that yields how many seconds to wait before it continues."""
 
 

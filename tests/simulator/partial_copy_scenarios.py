@@ -1,7 +1,5 @@
 """Scenarios in which something happens to a process without a copy while it changes its node (see `scenarios`)."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 from replidict.errors import OutcomeUnknown

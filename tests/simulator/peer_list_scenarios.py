@@ -1,8 +1,6 @@
 """Scenarios in which nodes with `peers=` create a cluster, lose their directories and get them back (see
 `scenarios`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from functools import wraps

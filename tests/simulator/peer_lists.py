@@ -11,8 +11,6 @@ Besides the invariants of `invariants`, which count votes and entries by directo
 - Every acknowledged write is on every machine in the end.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Scenarios in which quotas evict keys (see `scenarios`)."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from random import Random
 from unittest import mock

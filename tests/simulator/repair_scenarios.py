@@ -1,7 +1,5 @@
 """Scenarios in which a member is damaged (see `scenarios`). `repairs` has the random runs."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from math import inf
 

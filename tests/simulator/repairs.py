@@ -11,8 +11,6 @@ Besides the invariants of `invariants`:
 - In the end, all machines vote and have every acknowledged write, and the damaged files are still there.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 from collections import Counter

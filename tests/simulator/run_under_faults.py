@@ -1,7 +1,5 @@
 """Runs one seed: a cluster with clients and faults, then the recovery from all faults, and the final checks."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import tempfile

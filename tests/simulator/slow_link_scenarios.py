@@ -1,8 +1,6 @@
 """Scenarios in which calls must succeed while a link is slow or half broken, and others in which nothing may move,
 because that wouldn't help (see `scenarios`)."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import permutations
 

@@ -1,7 +1,5 @@
 """Scenarios in which a node must not rely on what it knew earlier, or on what only looks like a confirmation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from replidict.errors import OutcomeUnknown

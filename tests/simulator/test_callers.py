@@ -1,8 +1,6 @@
 """Many callers of transactions, locks, semaphores, workers, schedules and leaders, in simulated time. Their bodies are
 slow, hang, raise or are cancelled, and another task writes all the time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A simulated clock never goes back, and a program sees nothing before its time, even if a disk hangs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from itertools import count

@@ -1,7 +1,5 @@
 """Nodes with `discover=` create one cluster and maintain it, whatever goes wrong. Each bootstrap rule is needed."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,8 +1,6 @@
 """In whatever order the nodes with `peers=` are started, stopped and wiped, no second cluster begins, and two histories
 that an earlier release has begun never mix."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from unittest import mock

@@ -1,7 +1,5 @@
 """Tests the linearizability checker with histories whose verdict is known."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from itertools import combinations, permutations

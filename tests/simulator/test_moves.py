@@ -1,7 +1,5 @@
 """Members keep their identity at any address. For 1,000 seeds, run `python -m tests.simulator.moves --seeds 1000`."""
 
-from __future__ import annotations
-
 import pytest
 
 from replidict.testing.simulator.loop import Violation

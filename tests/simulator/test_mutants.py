@@ -1,7 +1,5 @@
 """Tests the simulator itself: its scenarios pass, and it detects every mutant."""
 
-from __future__ import annotations
-
 from inspect import getmodule
 
 import pytest

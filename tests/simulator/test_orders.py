@@ -1,7 +1,5 @@
 """Orders and their jobs on simulated machines, of which one is killed each second."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

@@ -1,7 +1,5 @@
 """Nodes with `peers=` replace lost directories and take old ones back, whatever goes wrong meanwhile."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Damaged members repair themselves. For 1,000 seeds, run `python -m tests.simulator.repairs --seeds 1000`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Simulates whole clusters: no seed violates an invariant, and each run can be repeated."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

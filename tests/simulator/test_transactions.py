@@ -1,8 +1,6 @@
 """Simulates transactions under faults: money, duties and seats stay consistent, and the results are strictly
 serializable."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 from unittest import mock

@@ -10,8 +10,6 @@ Rules:
 4. In runs with mixed releases, one existing operation plays the part of those that the current level adds.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Scenarios about who votes in a cluster that uses `discover`: deploys, zones, and members in bad health."""
 
-from __future__ import annotations
-
 from itertools import count, pairwise
 from random import Random
 

@@ -1,7 +1,5 @@
 """A scenario with watchers (see `scenarios`)."""
 
-from __future__ import annotations
-
 import random
 
 from replidict.fsm import commands as cmd

@@ -10,8 +10,6 @@ Rules:
 3. A fast watcher reads only when it is woken, so a missing wake-up is noticed at the end.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Hashable, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ start instead (guarantee: Fail-stop).
 is noticed is also repaired, instead of one for each kind of finding.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

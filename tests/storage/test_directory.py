@@ -1,7 +1,5 @@
 """A node's directory: its lock, the permissions and durability of its files, and its free space."""
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

@@ -1,8 +1,6 @@
 """An exception at any point of a write stops the store, and no acknowledged write is lost
 (guarantees: Durable, Fail-stop)."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 import sqlite3

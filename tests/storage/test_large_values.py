@@ -1,7 +1,5 @@
 """Large values are stored once in a node's file, as long as its log or its state needs them."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 from contextlib import closing

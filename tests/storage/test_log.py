@@ -1,7 +1,5 @@
 """The Raft log: which entries it returns from memory and from its table, and which it may forget."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a node stores about its place in the cluster: its identity, its vote, and what it knows of the other members."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

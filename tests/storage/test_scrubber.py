@@ -1,7 +1,5 @@
 """A running node reads its own file through, and reports damage but nothing else."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 from collections.abc import Callable

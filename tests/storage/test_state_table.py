@@ -1,7 +1,5 @@
 """The steps of the state table are small, because a node sends no heartbeats meanwhile, and each can be checked."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextvars import copy_context

@@ -1,7 +1,5 @@
 """One node's disk: what is written together, what a restart finds, and what is never deleted."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """What a restart finds after damage, a failed write, a snapshot or a recovery."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from contextlib import closing

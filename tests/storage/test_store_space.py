@@ -1,7 +1,5 @@
 """How a store frees and saves disk space. The free space is made up, so these tests need no small disk."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass

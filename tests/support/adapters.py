@@ -1,7 +1,5 @@
 """Helpers for tests of adapters."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Helpers for tests of coroutines."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

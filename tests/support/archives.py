@@ -1,7 +1,5 @@
 """Archives that fail, and real S3 and SFTP servers on loopback."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Starts a headless Chromium."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager

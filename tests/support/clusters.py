@@ -1,7 +1,5 @@
 """Clusters for tests: several nodes in this process, on free loopback ports."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import time

@@ -1,7 +1,5 @@
 """Runs the command `replidict` in the tests' own process, and prepares directories for it."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Runs a test's code in threads, in a forked child or in a new interpreter."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -1,7 +1,5 @@
 """Finds the file descriptors that a test has left open."""
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

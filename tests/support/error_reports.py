@@ -1,7 +1,5 @@
 """What Sentry, Django's debug page and loguru report about an error. Nothing is sent."""
 
-from __future__ import annotations
-
 import re
 from traceback import format_exception, walk_tb
 

@@ -1,7 +1,5 @@
 """Reads server-sent events as a browser does: fields, events with data, and the last id."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterable, Iterator

@@ -5,8 +5,6 @@ the dict as it was. It is a coroutine so that it serves both a `ReplicatedDict` 
 `run_without_loop`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ A test records one `Operation` for each call, by these rules:
 4. Keys and values are hashable and compared by `==`. None can't be a value, because as a result it means "no such key".
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from math import inf

@@ -4,8 +4,6 @@
 as a file, because importing the tests' other helpers would import replidict too early.
 """
 
-from __future__ import annotations
-
 import asyncio  # noqa: F401 -- it breaks if `standard_library` imports `_asyncio` first
 import atexit
 import copyreg

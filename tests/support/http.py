@@ -1,7 +1,5 @@
 """Helpers for tests of the HTTP API: a dict, clients and servers for it, and a check of error responses."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

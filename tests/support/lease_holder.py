@@ -1,7 +1,5 @@
 """A process that holds leases and locks, without a thread, a network or real time."""
 
-from __future__ import annotations
-
 from random import Random
 from types import SimpleNamespace
 

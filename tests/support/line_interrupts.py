@@ -1,7 +1,5 @@
 """Interrupts a call at a chosen line of the package, as Ctrl-C or another signal does."""
 
-from __future__ import annotations
-
 import linecache
 import sys
 from collections.abc import Callable

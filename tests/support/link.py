@@ -1,7 +1,5 @@
 """Two ends of a connection, over a fake link."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """Networks for tests, inside namespaces that disappear with all their processes when the first one ends."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

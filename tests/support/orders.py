@@ -4,8 +4,6 @@ The name of an order begins with its kind: "good", "aborted" (its transaction ra
 does), or "poison" (its job kills the worker).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 MAX_ATTEMPTS = 3

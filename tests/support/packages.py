@@ -1,7 +1,5 @@
 """Tells somebody who runs pytest without make how to install what the tests need."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 import tomllib

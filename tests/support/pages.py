@@ -1,7 +1,5 @@
 """Finds the Python examples in pages of the documentation."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

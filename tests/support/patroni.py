@@ -1,7 +1,5 @@
 """Real Patronis with real PostgreSQL, on loopback. PostgreSQL refuses to run as root, so root runs them as `nobody`."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.metadata
 import json

@@ -1,7 +1,5 @@
 """Marks for the tests that need something which not every machine has."""
 
-from __future__ import annotations
-
 import socket
 import sys
 

@@ -7,8 +7,6 @@ They read requests from standard input and write answers to standard output, as 
 ends. A test can have a node killed at a chosen step of writing its file (`Scissors`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -7,8 +7,6 @@ just before and after each operation, by the clock that all processes of a machi
 Signals are only sent to processes that were started here, by process id.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

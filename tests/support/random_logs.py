@@ -3,8 +3,6 @@
 Programs send what the package's own calls could. The holder of a token may send anything that a node lets into the log.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import os
 import re

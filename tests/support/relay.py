@@ -1,7 +1,5 @@
 """A relay on loopback that stands between a caller and a node, records their bytes, and may interfere."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Damages members, and waits for their repair."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

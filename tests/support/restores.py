@@ -1,7 +1,5 @@
 """Three machines with the same `discover=`, whose disks can be lost, restored and recovered."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

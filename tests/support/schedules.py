@@ -1,7 +1,5 @@
 """A wall clock for schedules that a test sets, also for other processes."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

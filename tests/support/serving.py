@@ -1,7 +1,5 @@
 """Runs `replidict serve` and curl as processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Processes that share one dict. Each makes the calls that the test sends it."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

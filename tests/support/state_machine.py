@@ -1,7 +1,5 @@
 """Helpers for tests of the state machine without a node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain
 from random import Random

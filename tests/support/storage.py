@@ -1,7 +1,5 @@
 """A store and a state machine without a node. Tests use them step by step, as a node would."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 import subprocess

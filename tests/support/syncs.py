@@ -1,7 +1,5 @@
 """Lets a test see each sync that Python makes, whichever system call is used for it."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

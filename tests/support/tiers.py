@@ -1,7 +1,5 @@
 """The pytest plugin that sorts the tests into the quick, the slow and the exhaustive tier: see CONTRIBUTING.md."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A holder of a valid token that sends whatever it likes: random structs, and a connection that speaks the protocol."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import cache

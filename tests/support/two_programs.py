@@ -1,7 +1,5 @@
 """A dict that two programs use, and a token for one of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path

@@ -5,7 +5,7 @@ import enum
 from dataclasses import dataclass, field
 from decimal import Decimal
 from pathlib import PurePosixPath
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, Optional, TypedDict, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired, Optional, TypedDict
 from uuid import UUID
 
 import attrs
@@ -13,8 +13,6 @@ import msgspec
 import pydantic
 from hypothesis import strategies as st
 from pydantic.alias_generators import to_camel
-
-T = TypeVar("T")
 
 
 class Role(enum.Enum):
@@ -74,7 +72,7 @@ class Tree:
 
 
 @dataclass
-class Box(Generic[T]):
+class Box[T]:
     content: T
 
 

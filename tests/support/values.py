@@ -1,7 +1,5 @@
 """Hypothesis strategies for keys and values, bytes that the codec never writes, and an exact comparison."""
 
-from __future__ import annotations
-
 import datetime as dt
 import struct
 from decimal import Decimal

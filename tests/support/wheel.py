@@ -1,7 +1,5 @@
 """The files that the wheel installs."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Certificates and security settings for tests of the transport."""
 
-from __future__ import annotations
-
 import datetime
 from functools import lru_cache
 from pathlib import Path

@@ -3,8 +3,6 @@
 The clock advances by a millisecond in each round of the loop, so timeouts of seconds don't take seconds to test.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import socket

@@ -9,8 +9,6 @@ With `"connect": [...]` and `"timeout"`, the workers connect to these nodes inst
 Each answer is JSON: the process that served the request, the result, and what this process has found wrong.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 `python -m tests.testing.simulated_programs --seeds 200` runs the correct ones, none of which may fail.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -1,7 +1,5 @@
 """`replidict.testing`: what a call does to the cluster has happened when it returns."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

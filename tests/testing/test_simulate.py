@@ -1,7 +1,5 @@
 """`replidict.testing.simulate` finds the errors of a program, passes correct programs, and can replay a run."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -3,8 +3,6 @@
 `test_cluster.py` appends the tests of docs/guides/testing.md, and runs them all in an empty directory, as a user would.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

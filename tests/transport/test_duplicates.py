@@ -1,7 +1,5 @@
 """How a process is told that it is a duplicate. It stops for good, so nobody but a member may tell it."""
 
-from __future__ import annotations
-
 import pytest
 
 from replidict.messages.peer_messages import encode

@@ -1,7 +1,5 @@
 """A secret or a token encrypts: what somebody in between sees and can do, and how the secret is changed."""
 
-from __future__ import annotations
-
 import hmac
 import os
 import secrets

@@ -1,7 +1,5 @@
 """How a node finds out whether a peer that closed its connection has ended, over real sockets on loopback."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Callable

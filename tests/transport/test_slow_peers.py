@@ -1,7 +1,5 @@
 """Peers that are slow, but not gone."""
 
-from __future__ import annotations
-
 import pytest
 
 from replidict.messages.peer_messages import Propose, TimeoutNow

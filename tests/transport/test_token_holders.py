@@ -1,7 +1,5 @@
 """How the holder of a token authenticates, and what its connections may occupy."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import replace
 from math import inf

@@ -1,8 +1,6 @@
 """The transport over real sockets on loopback: peers connect, disconnect and connect again, with one connection for
 each pair."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import random

@@ -1,7 +1,5 @@
 """Unauthenticated connections get nothing, don't disturb the members, and cause few log lines."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 

@@ -1,8 +1,6 @@
 """The handshake and the frames, with two ends over a fake link: who gets in, and what happens if the bytes are
 changed."""
 
-from __future__ import annotations
-
 import datetime
 import random
 import re

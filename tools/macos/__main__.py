@@ -3,8 +3,6 @@
 Every Python process of the command loads `sitecustomize.py` from this folder, which says what is emulated.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess

@@ -9,8 +9,6 @@ Each run continues the last one: it gives the mutants that it would print more t
 test that has changed only counts as new under a new name. Delete `.mutation` to start afresh.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import importlib

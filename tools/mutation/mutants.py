@@ -1,7 +1,5 @@
 """Lists the mutants of a file, and puts them, or probes for them, into the functions of this process."""
 
-from __future__ import annotations
-
 import ast
 import builtins
 import copy

@@ -1,7 +1,5 @@
 """Runs collected tests in forked children: once with probes, to see what each test reaches, and then with mutants."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

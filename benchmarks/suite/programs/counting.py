@@ -1,8 +1,6 @@
 """The process of the benchmark `costs`, which has all nodes and programs as threads. Its arguments are a directory and
 the number of rounds. It prints each figure as a line of JSON: what was measured, the unit, and the count."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -4,8 +4,6 @@ The environment variable `SITE` has the settings that differ, as JSON. Run as a 
 many sessions as its argument says.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

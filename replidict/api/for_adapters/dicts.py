@@ -1,7 +1,5 @@
 """What an adapter may ask of its dict, such as what its token allows, and views of the dict with other defaults."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, cast
 

@@ -1,11 +1,9 @@
 """Reads of several keys with their ttls, in one request if the keys are not copied."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 from replidict.api.core import DictCore
 from replidict.api.replicated_dict import ReplicatedDict
@@ -37,9 +35,9 @@ class Stored:
     """Decodes the value."""
 
 
-Found: TypeAlias = dict[str, Stored]
+type Found = dict[str, Stored]
 
-_Located: TypeAlias = tuple[str, Item, int | None, int]
+type _Located = tuple[str, Item, int | None, int]
 """A key, its item, and when it expires on the cluster's clock and by the wall clock."""
 
 

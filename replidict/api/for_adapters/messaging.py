@@ -1,7 +1,5 @@
 """Sends and receives a broker's messages: jobs that are taken in advance, and values that are not kept."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

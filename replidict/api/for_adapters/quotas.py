@@ -1,7 +1,5 @@
 """What adapters and the metrics need to know of quotas."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from replidict.api.for_adapters.dicts import full_prefix

@@ -1,7 +1,5 @@
 """Writes that the public methods can't make in one step, such as those that also expire by the wall clock."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ All times here are in UTC. Python compares two times of the same zone by their l
 order when daylight saving time ends.
 """
 
-from __future__ import annotations
-
 import heapq
 import re
 from collections.abc import Iterator
@@ -34,7 +32,7 @@ NICKNAMES = {
     "@annually": "0 0 1 1 *",
 }
 
-Zone = str | ZoneInfo | dt.timezone
+type Zone = str | ZoneInfo | dt.timezone
 
 
 class DueTimes:

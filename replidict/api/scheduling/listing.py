@@ -4,10 +4,8 @@ A schedule stores its record under its queue's prefix. A view with a type can't 
 the key out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from replidict.api.scheduling.records import FOLDER, decode_record, records_of
 from replidict.calls.keyspace import Keyspace
@@ -15,8 +13,6 @@ from replidict.calls.value_codec import ValueCodec
 from replidict.fsm.outcomes import Item
 from replidict.local_copy.key_ranges import FrozenPart
 from replidict.messages.queries import CountJobs, pack_text
-
-Row = TypeVar("Row", bound=tuple[Any, ...])
 
 KEYS_PER_QUERY = 100
 """Listing this many keys through the node is assumed to take as long as one more query."""
@@ -45,7 +41,9 @@ def without_records(codec: ValueCodec, items: Mapping[Any, Any]) -> Mapping[Any,
     return _without(items, {key for key in _like_records(items) if is_hidden(codec, key, items[key].value)})
 
 
-def page_without_records(codec: ValueCodec, read: Callable[[int | None], list[Row]], limit: int | None) -> list[Row]:
+def page_without_records[Row: tuple[Any, ...]](
+    codec: ValueCodec, read: Callable[[int | None], list[Row]], limit: int | None
+) -> list[Row]:
     """Return a full page of the rows that a view lists. `read(limit)` returns rows that begin with a key and its item.
     A page with records is read again with a higher limit, so that it still shows one moment."""
     if codec.converter is None:
@@ -62,7 +60,7 @@ def page_without_records(codec: ValueCodec, read: Callable[[int | None], list[Ro
         read_limit = limit + 2 * (len(rows) - len(visible_rows))
 
 
-def _visible_rows(codec: ValueCodec, rows: list[Row]) -> list[Row]:
+def _visible_rows[Row: tuple[Any, ...]](codec: ValueCodec, rows: list[Row]) -> list[Row]:
     return [row for row in rows if FOLDER not in row[0] or not is_hidden(codec, row[0], row[1].value)]
 
 

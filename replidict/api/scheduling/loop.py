@@ -11,8 +11,6 @@ Rules:
    definition although a deploy has replaced it, and the times since then would look like missed ones.
 """
 
-from __future__ import annotations
-
 import logging
 from copy import copy as duplicate
 from typing import NamedTuple

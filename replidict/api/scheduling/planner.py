@@ -15,8 +15,6 @@ Rules:
 6. If `since` comes from a clock that had not been set, the time of any clock that has been set replaces it.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """`ScheduleRecord`: what the dict knows about a schedule. It is stored in a key under the queue's prefix."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec
@@ -22,7 +20,7 @@ RECORD_MAX = 4096
 YEARS = range(1900, 9000)
 """A value with a time in another year is no record. Calculating with such a time could overflow."""
 
-Time = Annotated[dt.datetime, msgspec.Meta(tz=True)]
+type Time = Annotated[dt.datetime, msgspec.Meta(tz=True)]
 
 
 class ScheduleRecord(msgspec.Struct, frozen=True):

@@ -4,8 +4,6 @@ The `__eq__` of a class with named fields is never used, because it may skip fie
 and two aware datetimes are equal if they are the same instant.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections import deque

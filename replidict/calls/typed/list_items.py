@@ -13,11 +13,9 @@ Items are compared by their plain data. Their values only supply the classes, be
 validator may have sorted a list.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Set
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from msgspec import UNSET
@@ -31,8 +29,6 @@ from replidict.calls.typed.plain_data import (
     parts,
     without_root,
 )
-
-Trait = TypeVar("Trait", bound=Hashable)
 
 
 class ListItem(NamedTuple):
@@ -84,7 +80,7 @@ def _pair_by_content(olds: list[ListItem], news: list[ListItem]) -> tuple[dict[i
     return moves, unclear
 
 
-def _group_positions(
+def _group_positions[Trait: Hashable](
     items: list[ListItem], by: Callable[[Any, Any], Trait]
 ) -> defaultdict[tuple[type, Trait], list[int]]:
     """Return the positions of the items, by their class and the result of `by`."""

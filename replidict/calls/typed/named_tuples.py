@@ -1,7 +1,5 @@
 """Prepares plain data for msgspec, which reads a `NamedTuple` only from a list, whereas it is stored as a dict."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -8,8 +8,6 @@ Rules:
    more.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Set
 from contextlib import suppress
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ comments, `export`, and values that are bare, in single quotes (literal) or in d
 values may span lines. Unlike python-dotenv, it refuses a line that it can't read, and never uses the environment.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

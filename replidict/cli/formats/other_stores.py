@@ -3,10 +3,8 @@
 etcd and Consul store bytes. They become a str if they are UTF-8, as with `set` and over HTTP.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import msgspec
@@ -14,8 +12,6 @@ import msgspec
 from replidict.cli.formats.source import FileEntry, InvalidFile
 from replidict.cli.output import hint
 from replidict.text import counted, text_or_bytes
-
-T = TypeVar("T")
 
 
 class _EtcdEntry(msgspec.Struct):
@@ -86,7 +82,7 @@ def read_consul(value: Any) -> Iterator[FileEntry]:
     return (FileEntry(None, entry.key, text_or_bytes(entry.value or b"")) for entry in entries)
 
 
-def _convert(value: Any, kind: type[T], command: str) -> T:
+def _convert[T](value: Any, kind: type[T], command: str) -> T:
     try:
         return msgspec.convert(value, kind, strict=False)  # etcd's HTTP gateway writes numbers as strings
     except ValueError as error:

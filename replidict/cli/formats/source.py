@@ -4,8 +4,6 @@ A file may have any Unicode encoding, with or without a byte order mark, or the 
 have any line endings.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import json

@@ -3,8 +3,6 @@
 sqlite-utils is imported only when it is needed, because it imports pandas and NumPy if they are installed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -16,7 +14,9 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from sqlite_utils import Database
 
 from replidict.cli.formats.exports import entry_of, fields_of, from_line, hint_at_backup
 from replidict.cli.formats.source import FileEntry, InvalidFile
@@ -28,9 +28,6 @@ from replidict.storage.atomic_files import new_database, new_file
 from replidict.storage.schema import APPLICATION_ID
 from replidict.storage.write_ahead_log import immutable_uri
 from replidict.text import brief
-
-if TYPE_CHECKING:
-    from sqlite_utils import Database
 
 TABLE = "entries"
 COLUMNS = {"key": str, "value": str, "key_is_json": int, "ttl": float, "expires_at_ms": int, "job": str}

@@ -1,7 +1,5 @@
 """What CSV files, JSON records and SQLite tables have in common: one of their columns has the keys."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Any
 

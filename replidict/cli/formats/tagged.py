@@ -10,8 +10,6 @@ Rules:
    is written in Base64: {"$msgpack": "..."}.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import math
 from base64 import b64decode, b64encode

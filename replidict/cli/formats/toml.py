@@ -1,7 +1,5 @@
 """Reads TOML files."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator

@@ -1,14 +1,12 @@
 """`ReplidictBackend`: Celery's result backend for `replidict://`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, suppress
 from contextvars import ContextVar
 from copy import copy
 from functools import partial
 from math import inf
-from typing import Any, TypeAlias, override
+from typing import Any, override
 
 from celery import current_app, current_task, signals, states
 from celery.backends.base import KeyValueStoreBackend
@@ -29,7 +27,7 @@ from replidict.contrib.celery.unused_settings import check_backend
 from replidict.contrib.celery.waiting import StateWait
 from replidict.runtime.error_reports import hiding_credentials
 
-Meta: TypeAlias = dict[str, Any]
+type Meta = dict[str, Any]
 """The state of a task, with its result."""
 
 CHORD_LIFETIME = 24 * 3600.0

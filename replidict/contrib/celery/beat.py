@@ -19,8 +19,6 @@ Rules:
    run, and it counts again once it has come, because it may be this beat's clock that is behind.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -6,8 +6,6 @@ on their keys. So nothing is written if nobody listens, and no message is ever s
 A message that exceeds `max_value_bytes` is sent in chunks. Each is a list: an id, the whole length, and some text.
 """
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections.abc import Callable

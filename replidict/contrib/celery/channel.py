@@ -3,8 +3,6 @@
 A message is a job whose value is the message as JSON. The consumer holds the job until it acknowledges the message.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator
@@ -13,7 +11,7 @@ from functools import partial
 from json import JSONDecoder
 from queue import Empty
 from types import SimpleNamespace
-from typing import Any, TypeVar, override
+from typing import Any, override
 
 from kombu.exceptions import OperationalError
 from kombu.transport import virtual
@@ -49,8 +47,6 @@ from replidict.contrib.celery.unused_settings import warn_of_unused
 from replidict.contrib.celery.worker import is_in_consumer, note_refused_retry
 from replidict.contrib.opened import in_use
 from replidict.errors import TooManyQueues, ValueTooLarge
-
-T = TypeVar("T")
 
 TRANSIENT = 1
 """The delivery mode of events."""
@@ -393,7 +389,7 @@ class ReplidictChannel(virtual.Channel):
     def _subscribe(self, prefix: str) -> None:
         self._call_for_jobs(lambda _: self._ensure_prefetcher().subscribe(prefix))
 
-    def _call_for_jobs(self, function: Callable[[Dict], T]) -> T:
+    def _call_for_jobs[T](self, function: Callable[[Dict], T]) -> T:
         """Call a function that asks for jobs, which creates their queue."""
         return self._cluster.call(partial(making_room, self._cluster, function), wait_out_outage=False)
 

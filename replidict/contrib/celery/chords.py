@@ -9,8 +9,6 @@ Rules:
    long as parts keep arriving, and each part costs the same however many there are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

@@ -11,13 +11,11 @@ Rules:
    `rpc://` it is a failure. Either way, nobody waits for ever.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, TypeAlias
+from typing import Any
 
 from kombu.utils import json
 
@@ -26,7 +24,7 @@ from replidict.contrib.celery.etas import seconds_until_eta
 from replidict.contrib.celery.site import ClusterAccess, Dict, is_in_task
 from replidict.errors import ValueTooLarge
 
-Payload: TypeAlias = dict[str, Any]
+type Payload = dict[str, Any]
 """A message as kombu's virtual transports represent it."""
 
 HEADER = "replidict_pieces"

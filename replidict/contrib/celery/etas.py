@@ -4,8 +4,6 @@ Celery's workers hold all such tasks. But the workers of a token may hold only 1
 no other task.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from datetime import UTC, datetime

@@ -3,13 +3,10 @@
 Such a queue is removed when it has expired, or earlier if a token has no room for another queue.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from replidict import DictFull, DiskFull
 from replidict.api.for_adapters.settings import wall_times
@@ -17,8 +14,6 @@ from replidict.contrib.celery.chunks import QueueChunks
 from replidict.contrib.celery.site import ClusterAccess, Dict, logger
 from replidict.contrib.entries import LONGEST
 from replidict.errors import TooManyQueues
-
-T = TypeVar("T")
 
 LIFETIME_MIN = 3600.0
 """An unused reply queue stays at least this many seconds, because its task may still be running."""
@@ -82,7 +77,7 @@ def forget_reply_queue(cluster: ClusterAccess, name: str, d: Dict) -> None:
     d.delete(cluster.folder("reply-queues") + name)
 
 
-def making_room(cluster: ClusterAccess, function: Callable[[Dict], T], d: Dict) -> T:
+def making_room[T](cluster: ClusterAccess, function: Callable[[Dict], T], d: Dict) -> T:
     """Call a function that may create a queue. While the token has too many, evict reply queues and call it again."""
     while True:
         try:

@@ -1,7 +1,5 @@
 """`ResultQuota`: sets the quota that `max_bytes` asks for, and warns when any quota evicts results early."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Callable

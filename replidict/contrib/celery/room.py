@@ -5,8 +5,6 @@ results. A short one needs only a few times its own size, so a dict that holds m
 A chain stores a result for each step, so a backlog of chains needs room for all of those, too.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import suppress

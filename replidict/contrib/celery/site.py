@@ -15,8 +15,6 @@ The keys under the prefix:
 A process copies only `routes/`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re
@@ -24,7 +22,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 from celery import current_task
@@ -50,8 +48,7 @@ from replidict.errors import MissingRight, QuotaFull, TooManyQueues, ValueTooLar
 
 logger = logging.getLogger("replidict.contrib.celery")
 
-Dict: TypeAlias = ReplicatedDict[str, Any]
-T = TypeVar("T")
+type Dict = ReplicatedDict[str, Any]
 
 PREFIX = "celery/"
 
@@ -122,7 +119,7 @@ class ClusterAccess:
         self._was_open = True
         return d
 
-    def call(self, function: Callable[[Dict], T], wait_out_outage: bool | None = None) -> T:
+    def call[T](self, function: Callable[[Dict], T], wait_out_outage: bool | None = None) -> T:
         """Call a function with the dict, and convert its errors. With `wait_out_outage`, retry for up to
         `OUTAGE_MAX` seconds, if necessary on a new connection. By default, only the calls of a running task do that."""
         if wait_out_outage is None:
@@ -140,7 +137,7 @@ class ClusterAccess:
             self._note_failure(error, began)
             raise self.convert(error) from error.__cause__
 
-    def _call_through_outage(self, function: Callable[[Dict], T]) -> T:
+    def _call_through_outage[T](self, function: Callable[[Dict], T]) -> T:
         began = time.monotonic()
         has_warned = False
         while True:

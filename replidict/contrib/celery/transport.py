@@ -1,8 +1,6 @@
 """`ReplidictTransport`: the kombu transport for `replidict://`. It connects, and delivers what its channels receive,
 either in Celery's event loop or in `drain_events`."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

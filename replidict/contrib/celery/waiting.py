@@ -1,7 +1,5 @@
 """Waits for the results of tasks by watching their keys, and keeps waiting if the cluster is unavailable."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Collection, Generator, Iterator

@@ -1,7 +1,5 @@
 """Adapts a Celery worker whose broker is replidict. Other workers are left alone."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar

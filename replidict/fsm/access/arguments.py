@@ -4,8 +4,6 @@ The state machine relies on programs to check their arguments, but a token's hol
 is not in `_RANGES` or `_LENGTHS` gets the default limits.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from replidict.fsm import commands as cmd

@@ -13,8 +13,6 @@ Rules:
    over its ids therefore use `with_keep_alive`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from functools import cached_property
 from itertools import chain, islice
@@ -79,7 +77,7 @@ TOO_MANY_RESULTS = "NotCommitted: the writes sent with this one have returned to
 _NO_CHANGE = cmd.Remove(encode_key(None), 0)
 """A write that a process sends only to wait for its earlier writes. It does nothing: no value has the revision 0."""
 
-_Ranges = list[tuple[KeyRange, int, int]]
+type _Ranges = list[tuple[KeyRange, int, int]]
 
 
 def result_bytes(results: Iterable[Any]) -> int:

@@ -7,8 +7,6 @@ Rules:
 2. The lock that `transact` takes for a key counts as that key, whatever its name begins with.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Hashable, Iterable

@@ -8,8 +8,6 @@ Rules:
    removed when its number is used again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from itertools import count

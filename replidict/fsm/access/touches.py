@@ -1,7 +1,5 @@
 """Functions that list the keys, queues and locks that an operation reads or writes, for use as `Traits.touches`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Hashable, Iterator
 from typing import Any

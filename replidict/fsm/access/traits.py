@@ -1,7 +1,5 @@
 """`Traits`: facts about each kind of operation, for code that checks, counts or displays operations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal

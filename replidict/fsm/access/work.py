@@ -1,7 +1,5 @@
 """Measures the work of a token's operations, so that no batch keeps the nodes busy for long."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

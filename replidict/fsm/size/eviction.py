@@ -11,8 +11,6 @@ Rules:
 4. A token's operation evicts, or starts the draining, only if the token may write the quota's whole prefix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Hashable, Mapping
 
 import msgspec

@@ -3,10 +3,8 @@
 A *series* is a stream or a queue: the numbered entries under one prefix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from replidict.fsm import commands as cmd
 from replidict.fsm.coordination import PER_ENTRY_MAX
@@ -28,7 +26,7 @@ ADD_NOTHING = frozenset({
 })  # fmt: skip
 """The operations that add no keys, values or ttls, so that a full dict never refuses them."""
 
-KeyGrowth: TypeAlias = dict[Hashable, tuple[int, int]]
+type KeyGrowth = dict[Hashable, tuple[int, int]]
 """For each key of an operation: its net growth, and how much of that is for giving an existing key a ttl."""
 
 

@@ -9,8 +9,6 @@ Rules:
    may use a margin above the limit. Beyond the margin, the ttl is refused, and the error is shortened.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, cast
 

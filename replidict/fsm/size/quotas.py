@@ -12,8 +12,6 @@ Rules:
 5. From level 7 on, a key that ends in a long id or a hash is not mistaken for an entry (see `_ends_in_id`).
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections import defaultdict

@@ -6,8 +6,6 @@ constants, so changing them needs a new feature level.
 A *series* is a stream or a queue: the numbered entries under one prefix.
 """
 
-from __future__ import annotations
-
 from replidict.fsm.key_map import KeyMap
 from replidict.fsm.queues import JOB_BYTES
 

@@ -3,8 +3,6 @@
 Every node must use the same weights, so changing them needs a new feature level.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 It takes one pointer for each item. A `SortedKeyList` would also keep a sort key for each, which takes eight times that.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
 from collections.abc import Collection, Iterator

@@ -17,8 +17,6 @@ serve`, must be able to run. And nobody knows the codec of an old directory, so 
 that opens it could lock out the right one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

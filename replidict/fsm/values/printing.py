@@ -1,7 +1,5 @@
 """Writes values as JSON and as Python literals, with ints of any size."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal, Inexact, localcontext

@@ -4,8 +4,6 @@
 does so in the globals of every module. So use `dt.datetime` where it is needed, and never bind it to a global name.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 

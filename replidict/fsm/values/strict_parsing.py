@@ -1,7 +1,5 @@
 """Hooks that make the parsers of JSON, TOML and Python literals refuse what they would otherwise change silently."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Runs the steps of `node.repair.steps` over the network, while a damaged node is being opened."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections.abc import Callable

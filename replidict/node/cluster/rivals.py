@@ -15,8 +15,6 @@ Rules:
 5. A node that gives up leaves a note. Otherwise a supervisor would restart it until the rival happens to be down.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from functools import partial

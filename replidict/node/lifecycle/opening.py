@@ -3,8 +3,6 @@
 A *provisional* node is one that the `replidict` command has started. It gives way when a program opens the directory.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import socket

@@ -3,8 +3,6 @@
 A thread of each program with a custom codec converts values between that codec and the built-in one (see `relay`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Turns `discover=` into addresses: calls the program's function, perhaps from a node process, and resolves names."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -33,10 +31,10 @@ REPEAT_LOOKUP_AFTER = 20.0, 600.0
 """After how many seconds another lookup begins beside one that hangs. Each leaves a thread behind, so the time doubles
 while none returns, up to the second number."""
 
-Source = Callable[[], Iterable[str]]
+type Source = Callable[[], Iterable[str]]
 """Returns the addresses of `discover=`, whose names are not resolved yet."""
 
-Listed = tuple[list[str], str]
+type Listed = tuple[list[str], str]
 """The addresses that were found, and why some are missing (an empty string if none is)."""
 
 

@@ -1,7 +1,5 @@
 """Runs a program's codec and `discover=` function for the node process. `node.relays.relay` is the other side."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from contextlib import suppress

@@ -5,8 +5,6 @@ of the program answers requests. This thread needs no copy of the dict, so it al
 dict but never used it.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from queue import Empty, SimpleQueue

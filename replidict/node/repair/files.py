@@ -4,13 +4,11 @@
 are synced, and have a checksum. The folder `damaged` keeps what a repair has replaced.
 """
 
-from __future__ import annotations
-
 import os
 import zlib
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 
@@ -74,10 +72,7 @@ class RepairRecord(msgspec.Struct, frozen=True):
     """Whether the old node was allowed to get a vote, according to the leader."""
 
 
-Record = TypeVar("Record", MemberFacts, RepairRecord)
-
-
-def read_record(path: Path, kind: type[Record]) -> Record | None:
+def read_record[Record: (MemberFacts, RepairRecord)](path: Path, kind: type[Record]) -> Record | None:
     """Return the record in a file, or None if the file is missing or damaged. Raises `StorageError`."""
     checksum, _, data = read_small_file(path).partition(b" ")
     return msgspec.json.decode(data, type=kind) if checksum == b"%08x" % zlib.crc32(data) else None

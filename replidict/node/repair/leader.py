@@ -16,8 +16,6 @@ Rules:
    The removal is never forced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

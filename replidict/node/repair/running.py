@@ -1,7 +1,5 @@
 """What a running node does for repairs: it keeps the file `member` current, and reports on its own last repair."""
 
-from __future__ import annotations
-
 from math import inf
 
 from replidict.errors import StorageError

@@ -16,8 +16,6 @@ Rules:
 5. A node is repaired at most once a day. A disk that keeps damaging files must not be trusted with a vote.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

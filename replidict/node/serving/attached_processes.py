@@ -8,8 +8,6 @@ Rules:
 2. Only processes of the same user may attach. On Windows, any process that can read the key in the directory may.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections import deque

@@ -1,8 +1,6 @@
 """Splits the search for keys and changes into small chunks, so that serving a partial copy never blocks the node's
 thread for long."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
@@ -27,7 +25,7 @@ SEARCH_AT_ONCE = 4000
 RANGES_AT_ONCE = 50
 """How many ranges are looked up in one go. For more, the dict is searched in steps."""
 
-Stream = Iterator[fx.Effect | None]
+type Stream = Iterator[fx.Effect | None]
 """Effects that are generated lazily. A None means that enough has been searched for this step."""
 
 

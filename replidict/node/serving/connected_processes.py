@@ -14,8 +14,6 @@ Rules:
    already knows. So the process is only made to connect again.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Callable, Collection

@@ -21,13 +21,11 @@ Rules:
    on" begins after them, unless the process may have read the older values from its copy after it opened the watch.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
-from typing import TypeVar, override
+from typing import override
 
 from msgspec.structs import replace
 
@@ -62,9 +60,8 @@ RETIMED_MAX = 10_000
 LEASED_MAX = 100_000
 """If the dict has this many keys with a lease, a process that reconnects gets all its keys again."""
 
-Named = TypeVar("Named")
 
-_Batches = dict[int, tuple[Sequence[KeyChange], ChangeIndex | None]]
+type _Batches = dict[int, tuple[Sequence[KeyChange], ChangeIndex | None]]
 """Batches of changes from the watch history, by their number. A large one comes with an index of its keys."""
 
 
@@ -757,11 +754,11 @@ def _event(change: KeyChange, watch: int) -> fx.WatchEvent:
     )  # fmt: skip
 
 
-def _add(index: dict[Named, dict[EffectFeed, None]], name: Named, feed: EffectFeed) -> None:
+def _add[Named](index: dict[Named, dict[EffectFeed, None]], name: Named, feed: EffectFeed) -> None:
     index.setdefault(name, {})[feed] = None
 
 
-def _discard(index: dict[Named, dict[EffectFeed, None]], name: Named, feed: EffectFeed) -> None:
+def _discard[Named](index: dict[Named, dict[EffectFeed, None]], name: Named, feed: EffectFeed) -> None:
     if (feeds := index.get(name)) is not None:
         feeds.pop(feed, None)
         if not feeds:

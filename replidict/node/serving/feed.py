@@ -1,7 +1,5 @@
 """`Feed`: keeps one process's copy of the dict up to date. It is the base class of `LogFeed` and `EffectFeed`."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 from replidict.fsm import commands as cmd

@@ -1,7 +1,5 @@
 """Converts between a job's record in the state machine and its `JobDetails` in a listing or an export."""
 
-from __future__ import annotations
-
 from replidict.fsm import commands as cmd
 from replidict.fsm.queues import DIGITS, JobRecord, is_numbered
 from replidict.local_copy.leases import milliseconds

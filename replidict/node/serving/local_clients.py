@@ -4,8 +4,6 @@
 client on the network, except that it needs no credentials: this user could also attach, or read the node's files.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 

@@ -10,8 +10,6 @@ Rules:
    process at most one chunk of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 from operator import itemgetter

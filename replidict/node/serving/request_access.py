@@ -7,8 +7,6 @@ Rules:
 3. Writes are checked again by the state machine, which also refuses them once the token has ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Annotated, Any
 

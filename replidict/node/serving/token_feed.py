@@ -19,8 +19,6 @@ Rules:
    most `IDS_MAX` between two updates, besides those of its first subscription.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import accumulate, chain, count
 from math import inf

@@ -3,8 +3,6 @@
 A *pin* is a single key that a process copies besides its prefixes.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from replidict.fsm.access.guard import QUERY_KEYS_MAX

@@ -1,7 +1,5 @@
 """How a program starts the node process of a shared dict. `node.sharing.node_process` describes that process."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

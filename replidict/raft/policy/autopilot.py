@@ -24,8 +24,6 @@ Rules:
    running while the cluster needs it to move leadership or a vote.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable

@@ -29,8 +29,6 @@ Rules:
 Promises are requested in the order of the node ids. So of several simultaneous proposals, one gets them all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -53,7 +51,7 @@ DEFERRED_ROUNDS = 10
 NAMED_MAX = 5
 """How many addresses a message lists."""
 
-Answers = Mapping[str, NodeReport | str]
+type Answers = Mapping[str, NodeReport | str]
 """For each address, the report of the node there, or the reason why there is none."""
 
 
@@ -72,7 +70,7 @@ class Join(NamedTuple):
     cluster_id: str
 
 
-Round = Generator[Ask | Join, Any]
+type Round = Generator[Ask | Join, Any]
 """One attempt to become a member. It yields each request, and is sent the result."""
 
 

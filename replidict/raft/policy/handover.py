@@ -25,8 +25,6 @@ Rules:
 situations and their verdicts.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Collection, Mapping

@@ -19,8 +19,6 @@ Rules:
    later than another, for `replidict members`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

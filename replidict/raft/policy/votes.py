@@ -16,8 +16,6 @@ Rules:
    `replace_after`. That time doubles with each further vote that the standby has recently lost.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
@@ -65,7 +63,7 @@ class Observation(NamedTuple):
     """Whether its disk has room, and it is connected to all voters that the leader is connected to."""
 
 
-Observations = Mapping[str, Observation]
+type Observations = Mapping[str, Observation]
 """What the leader knows about each member, by name."""
 
 

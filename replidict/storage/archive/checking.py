@@ -1,7 +1,5 @@
 """Checks that an archive can be restored, by reading every file and replaying the latest state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial

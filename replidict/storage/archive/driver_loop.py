@@ -4,26 +4,22 @@ fsspec's own loop looks up host names in a thread pool. Such a pool refuses work
 last upload of a program would fail. And the interpreter waits for its threads, so a lookup could hold up the exit.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cache
-from typing import Any, TypeVar, override
+from typing import Any, override
 
 from replidict.runtime.fork_hooks import in_forked_child
 from replidict.runtime.operating_system import block_sigpipe
 from replidict.runtime.threads import OWN_THREADS, OwnThread
-
-Returned = TypeVar("Returned")
 
 
 class _WithoutThreads(ThreadPoolExecutor):
     """Runs each function at once. An event loop accepts only subclasses of `ThreadPoolExecutor`."""
 
     @override
-    def submit(self, fn: Callable[..., Returned], /, *args: Any, **kwargs: Any) -> Future[Returned]:
+    def submit[Returned](self, fn: Callable[..., Returned], /, *args: Any, **kwargs: Any) -> Future[Returned]:
         future: Future[Returned] = Future()
         try:
             future.set_result(fn(*args, **kwargs))

@@ -11,8 +11,6 @@ Rules:
    doesn't write those, and its zlib ignores them.
 """
 
-from __future__ import annotations
-
 import calendar
 import datetime as dt
 import re

@@ -11,8 +11,6 @@ Rules:
 4. A key that can't be saved would be trusted anew at each start, so nothing is uploaded to its server. It may be read.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import socket

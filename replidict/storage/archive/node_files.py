@@ -7,8 +7,6 @@ the same directory is never continued. The file `archive-location` says where th
 `archive-checked` which of the archive's snapshots it has last found intact.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import re

@@ -11,8 +11,6 @@ Rules:
 3. A folder counts only once it has a complete file.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

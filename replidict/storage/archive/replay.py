@@ -12,15 +12,13 @@ Rules:
    first occurrence. That state can be read, but nothing may be reverted or restored to it.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain
-from typing import NoReturn, TypeAlias, TypeVar, override
+from typing import NoReturn, override
 
 from replidict.errors import EntryFailed, HistoryLost, StorageError, raise_copy
 from replidict.fsm import commands as cmd
@@ -44,9 +42,8 @@ from replidict.text import brief, counted
 
 logger = Logger(__name__)
 
-T = TypeVar("T")
 
-When: TypeAlias = int | dt.datetime | None
+type When = int | dt.datetime | None
 
 TRIES = 5
 """How often a read is attempted if files disappear during it, because they are being merged or pruned."""
@@ -59,7 +56,7 @@ def has_vanished(error: Exception) -> bool:
     return isinstance(error.__cause__, FileNotFoundError)
 
 
-def read_archive(location: str | os.PathLike[str], read: Callable[[Contents], T]) -> T:
+def read_archive[T](location: str | os.PathLike[str], read: Callable[[Contents], T]) -> T:
     """Call `read` with the current contents of an archive. Retry if a file is deleted while it is being read."""
     for _ in range(TRIES - 1):
         try:

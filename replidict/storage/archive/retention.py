@@ -8,8 +8,6 @@ Rules:
    So the longest pause between two files after a snapshot doesn't count towards its age.
 """
 
-from __future__ import annotations
-
 from replidict.runtime.wall_times import is_impossible
 from replidict.storage.archive.files import Files, SegmentFile, SnapshotFile
 from replidict.storage.archive.timeline import SKEW

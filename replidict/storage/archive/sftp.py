@@ -1,7 +1,5 @@
 """fsspec's driver for SFTP, adapted to a process that runs for months. Imported only for such a URL."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import secrets
@@ -11,7 +9,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import paramiko
 from fsspec.implementations.sftp import SFTPFileSystem
@@ -25,7 +23,6 @@ from replidict.storage.archive.sftp_pipeline import Pipeline
 
 logger = Logger(__name__)
 
-Returned = TypeVar("Returned")
 
 TIMEOUT = 60.0
 """How long the server may take to answer, in seconds, unless the URL has `timeout`."""
@@ -141,7 +138,7 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
     def _request_limit(self) -> int:
         return 1 if clock() < _one_at_a_time_until.get(self._server, -inf) else OPEN_REQUESTS
 
-    def _fetch(self, transfer: Callable[[Pipeline], Returned]) -> Returned:
+    def _fetch[Returned](self, transfer: Callable[[Pipeline], Returned]) -> Returned:
         """Make a download or listing, and repeat it if the server may have dropped a request. Uploads need no such
         help, because the node repeats them."""
         old_limit = self._request_limit()

@@ -6,8 +6,6 @@ in order, and leaks memory. Its `get` opens any number of requests, or else lose
 these requests itself, on paramiko's channel. See draft-ietf-secsh-filexfer-02 for their format.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import stat

@@ -7,8 +7,6 @@ A stamp also has the time of the write before it, which makes the end of a quiet
 which turns old deadlines into wall time.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from math import floor

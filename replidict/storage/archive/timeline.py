@@ -15,8 +15,6 @@ Rules:
    beyond the time, and beyond the last segment whose name shows a wrong clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from math import floor, inf
 from typing import NamedTuple

@@ -13,8 +13,6 @@ Rules:
    refused only for uploads, so that what they already have can be read.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import re

@@ -1,7 +1,5 @@
 """Keeps the values of a large earlier state in a temporary file, so that the state fits into memory beside a node."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -13,19 +13,17 @@ Rules:
    snapshots and backups contain their large values, and digests are computed from such complete rows.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import deque
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from replidict.fsm import commands as cmd
 from replidict.fsm.outcomes import Changes
 from replidict.storage.log import ENTRY_BITS, LAST_ENTRY, CachedLog, LogRow, ids
 from replidict.storage.schema import FileFormat, has_large, put
 
-StateRow: TypeAlias = tuple[int, bytearray, bytearray, int, int]
+type StateRow = tuple[int, bytearray, bytearray, int, int]
 """(position, key, value, revision, crc)"""
 
 

@@ -6,8 +6,6 @@ The state machine knows only its present digest. If a step leaves some changes i
 from that of the previous step.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 from typing import Any

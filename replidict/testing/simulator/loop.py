@@ -1,7 +1,5 @@
 """Simulated time, and the trace of a simulation."""
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import struct

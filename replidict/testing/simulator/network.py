@@ -3,8 +3,6 @@
 The package's own tests add more faults in subclasses, and the handshakes of members that come and go.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
@@ -106,10 +104,10 @@ class End(Protocol):
         """Queue a network event for the node's next step."""
 
 
-Kind = Literal[
+type Kind = Literal[
     "call", "answer", "farewell", "duplicate", "identity", "open", "partial", "message", "closed", "lost", "refused"
 ]
-Event = tuple[Kind, SimulatedConnection, bytes]
+type Event = tuple[Kind, SimulatedConnection, bytes]
 """A network event: (kind, connection, data). The data is empty, an encoded message, or the reason for a refusal."""
 
 

@@ -1,7 +1,5 @@
 """Runs the coroutines of a workload on an asyncio event loop in simulated time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from asyncio import AbstractEventLoop, Handle, Task, TimerHandle
@@ -23,7 +21,7 @@ from replidict.fsm.values.codec import DEFAULT_CODEC, decode_key
 from replidict.local_copy.calls import Prepared
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.proposals import Write
-from replidict.local_copy.waiting import Arguments, Returned, Steps, Waiter
+from replidict.local_copy.waiting import Steps, Waiter
 from replidict.node.raft_node import RaftNode
 from replidict.options import Seconds
 from replidict.runtime.threads import running_loop
@@ -76,7 +74,9 @@ class _SimulatedCore(DictCore[Any, Any]):
     entries."""
 
     @override
-    def run(self, steps: Callable[[Waiter, *Arguments], Steps[Returned]], *arguments: *Arguments) -> Returned:
+    def run[*Arguments, Returned](
+        self, steps: Callable[[Waiter, *Arguments], Steps[Returned]], *arguments: *Arguments
+    ) -> Returned:
         # `get_many` is the only read that comes here even if it needn't wait.
         if _is_in_workload() or cast(object, steps) != self.get_many:
             _refuse_to_wait()
@@ -360,7 +360,7 @@ class ProgramLoop(AbstractEventLoop):
 # -- programs ---------------------------------------------------------------------------------------------------------
 
 
-Workload = Callable[[Any, int, random.Random], Coroutine[Any, Any, object]]
+type Workload = Callable[[Any, int, random.Random], Coroutine[Any, Any, object]]
 
 
 class Program:

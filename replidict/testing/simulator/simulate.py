@@ -1,7 +1,5 @@
 """`simulate`: runs a program on several simulated machines, in simulated time, and injects faults."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import random

@@ -1,7 +1,5 @@
 """Three real processes share a schedule, and are killed."""
 
-from __future__ import annotations
-
 import os
 import random
 import time

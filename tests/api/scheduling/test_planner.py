@@ -1,7 +1,5 @@
 """Several processes share a schedule's record, each with a simulated clock."""
 
-from __future__ import annotations
-
 import random
 from datetime import UTC, datetime, timedelta
 

@@ -7,8 +7,6 @@ These are violations: a node doesn't start with its usual arguments; a majority 
 differ; a backup, a snapshot, the archive or a node's history is unusable; `recover` or `restore` can't be repeated.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import re

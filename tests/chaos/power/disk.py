@@ -7,8 +7,6 @@ Rules:
 3. Of a file's other writes, the disk has any sectors, in any version. A single sector is never half written.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from dataclasses import dataclass

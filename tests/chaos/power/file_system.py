@@ -1,7 +1,5 @@
 """A FUSE file system in memory that records every write, sync and change of a directory."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat
@@ -19,7 +17,7 @@ from tests.chaos.power.disk import ROOT, Contents, Inode, Link, Operation, Resiz
 from tests.chaos.power.ledger import NOTES, Note
 from tests.support.clusters import wait_until
 
-Record = list[Operation | Note]
+type Record = list[Operation | Note]
 
 BLOCKS = 1 << 22
 

@@ -1,7 +1,5 @@
 """The notes that a story takes of its writes, and the values that a dict may therefore have."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The situations in which the power is cut."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Iterator

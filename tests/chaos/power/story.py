@@ -1,7 +1,5 @@
 """What all stories share: how they open nodes, write to them, and check them after a cut."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import random
@@ -22,7 +20,7 @@ from tests.support.clusters import Dict, wait_until
 TIMEOUT = 60.0  # seconds for each call
 ACT_TIMEOUT = 180.0
 
-Act = Callable[[], Iterator[str]]
+type Act = Callable[[], Iterator[str]]
 """A part of a story that has a process of its own. It yields the name of each phase as that begins, and there are no
 cuts before the story's first phase. At its end, the process dies without closing anything."""
 

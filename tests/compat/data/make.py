@@ -13,8 +13,6 @@ backlog.
 `expected.json` has what the release itself found in each: keys, values and revisions, in order.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import decimal
 import json

@@ -13,8 +13,6 @@ appeared. `second_keys` has a directory and a backup in which adapters' entries 
 The others have a file `expected.json`, with the level, what the release itself found in the dict, and any addresses.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -6,8 +6,6 @@ It needs `redis-server`, in which the tests also keep their notes. Each run has 
 some tests dial fixed addresses. The tests that skip every backend but Redis are run with replidict, too.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -6,8 +6,6 @@ This installs pretalx from PyPI, and this clone, into the virtual environment VE
 server and a worker in a network namespace that has no Redis. It takes a few minutes, and is not part of CI.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """A Celery app whose tasks record each run in a file, and its real workers."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

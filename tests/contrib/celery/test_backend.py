@@ -1,7 +1,5 @@
 """The result backend, called as a worker would call it."""
 
-from __future__ import annotations
-
 import copy
 import sys
 from concurrent.futures import ThreadPoolExecutor, wait

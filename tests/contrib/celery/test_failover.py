@@ -3,8 +3,6 @@
 `--effort=60` keeps the majority down for at least that many seconds.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 

@@ -1,7 +1,5 @@
 """kombu's own tests, and a part of Celery's. `celery_suite.py` runs all of Celery's, beside Redis."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The broker, through kombu's connections in this process."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, suppress

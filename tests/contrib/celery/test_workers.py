@@ -1,7 +1,5 @@
 """Real workers, which know nothing of replidict but the two URLs."""
 
-from __future__ import annotations
-
 import sys
 import time
 from statistics import median

@@ -1,7 +1,5 @@
 """A copy of a member's directory is opened while the member runs."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

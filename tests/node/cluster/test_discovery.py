@@ -1,7 +1,5 @@
 """`discover=` with real nodes on loopback: they create one cluster, join it, and say what they are waiting for."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

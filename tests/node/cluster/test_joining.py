@@ -1,7 +1,5 @@
 """`join=` on a directory with data, while the named node is down or is one of its members."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """With `discover=`, real nodes come back with their directories at other addresses."""
 
-from __future__ import annotations
-
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

@@ -10,8 +10,6 @@ An order has a letter for each machine:
 - C: starts after `recover`.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from itertools import product

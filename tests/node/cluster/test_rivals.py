@@ -1,8 +1,6 @@
 """A restored node with `discover=` doesn't open beside its own cluster, and the advice on restoring and growing works.
 `test_restore_orders.py` has the orders in which machines may start."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,8 +1,6 @@
 """After `replidict recover`, the recovered node (the founder of the new cluster) tells returning old
 members to stop."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import time

@@ -1,7 +1,5 @@
 """A damaged member is restarted with its usual arguments: it repairs itself, or says why not (guarantee: Fail-stop)."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

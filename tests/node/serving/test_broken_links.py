@@ -1,7 +1,5 @@
 """A link between two members is down, while both reach a majority."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

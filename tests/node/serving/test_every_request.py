@@ -1,7 +1,5 @@
 """Every kind of request keeps to its token's rights, its conditions and the order of writes."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from typing import get_args
 from unittest import mock

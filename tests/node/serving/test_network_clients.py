@@ -1,7 +1,5 @@
 """Clients of a node over real sockets: programs that are not members, and the limits on their requests."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

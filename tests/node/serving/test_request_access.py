@@ -1,7 +1,5 @@
 """What the holder of a token can do with client requests, whatever it sends."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import logging

@@ -1,7 +1,5 @@
 """A node enforces a token against a client that speaks the protocol itself, and ends it on every member."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import threading

@@ -1,7 +1,5 @@
 """A process with a token gets nothing that belongs to another token."""
 
-from __future__ import annotations
-
 import pytest
 
 from replidict import AccessDenied

@@ -1,7 +1,5 @@
 """A node that is behind a process's copy neither sets that copy back nor vouches for it."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The process that runs the node of a shared dict: who starts it, what it inherits, and when it ends."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

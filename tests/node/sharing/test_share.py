@@ -1,8 +1,6 @@
 """Processes of one machine share a dict, with the same guarantees for each, whichever runs the node and whichever
 dies."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

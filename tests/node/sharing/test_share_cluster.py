@@ -1,7 +1,5 @@
 """Processes that share a node of a cluster go on when another node becomes the leader."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack

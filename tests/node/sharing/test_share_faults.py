@@ -1,7 +1,5 @@
 """Processes share a dict while something is wrong with the machine."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

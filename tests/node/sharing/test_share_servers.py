@@ -1,7 +1,5 @@
 """Servers whose processes share a dict, set up as in docs/guides/processes.md."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tries every order of events in some cases, and prints a shortest trace of the first violation."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

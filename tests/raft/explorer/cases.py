@@ -1,7 +1,5 @@
 """The cases: where each search starts, and what may happen in it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 

@@ -1,7 +1,5 @@
 """What the nodes must satisfy in every state. `world` checks the changes between states, and `node` checks reads."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from replidict.fsm.commands import is_configuration

@@ -1,7 +1,5 @@
 """Lists what can happen next. `cases.Case` explains the actions and the twists."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from itertools import combinations, permutations

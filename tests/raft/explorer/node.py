@@ -1,7 +1,5 @@
 """One node: the real engine, and the events that can happen to it. Nodes are named "a" to "e"."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf

@@ -1,7 +1,5 @@
 """Visits every state of a case. The search is breadth-first, so a violation comes with a shortest trace."""
 
-from __future__ import annotations
-
 import gc
 import logging
 from collections import deque

@@ -1,7 +1,5 @@
 """Replaces what surrounds the engine: the disk, snapshot files, background jobs, and the parts that are left out."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A cluster has very many states, but each of its nodes has few. So the engine onl
 meets a state. A node can't be copied, because it is full of closures: it is brought into a state by replaying events.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from enum import Enum

@@ -1,7 +1,5 @@
 """Describes moves in plain words."""
 
-from __future__ import annotations
-
 from replidict.messages import peer_messages as msg
 from tests.raft.explorer.node import Event, name_of
 from tests.raft.explorer.world import Move

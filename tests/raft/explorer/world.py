@@ -1,7 +1,5 @@
 """A state of the whole cluster: its nodes, the messages between them, and what the invariants must remember."""
 
-from __future__ import annotations
-
 from itertools import permutations
 from typing import NamedTuple
 

@@ -24,8 +24,6 @@ E15  Reading the log copies its tail: `storage.log`.
 E16  A write takes 100 ms: no write waits for a timer.
 """
 
-from __future__ import annotations
-
 from tests.simulator.mutants import (
     addresses,
     autopilot,

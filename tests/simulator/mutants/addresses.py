@@ -1,7 +1,5 @@
 """Mutants that take an address for a member. The rules are those of `raft.addresses`."""
 
-from __future__ import annotations
-
 from replidict.messages.peer_messages import RequestVote
 from replidict.raft.addresses import Addresses
 from replidict.raft.configurations import Configurations

@@ -1,7 +1,5 @@
 """Mutants of a cluster that uses `discover`. The rules are those of `autopilot` and `votes` in `raft.policy`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

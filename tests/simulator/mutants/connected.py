@@ -1,7 +1,5 @@
 """Mutants of the rules for connected processes."""
 
-from __future__ import annotations
-
 from math import inf
 
 from replidict.client import eras, network_link, node_search, way_back

@@ -1,7 +1,5 @@
 """Mutants of the rules for second processes of a member, and for slow lines."""
 
-from __future__ import annotations
-
 from replidict.local_copy import proposals
 from replidict.messages.peer_messages import ConfirmLeader
 from replidict.raft.duplicates import Duplicates

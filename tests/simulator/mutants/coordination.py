@@ -1,7 +1,5 @@
 """Mutants of the cluster's clock, leases, locks and fences."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

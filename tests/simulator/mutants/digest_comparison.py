@@ -1,7 +1,5 @@
 """Mutants of the comparison of digests."""
 
-from __future__ import annotations
-
 from math import inf
 
 from replidict.messages.peer_messages import DigestAt

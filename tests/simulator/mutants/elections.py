@@ -1,7 +1,5 @@
 """Mutants of elections, and of the reads that rely on them."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """Mutants of counting downtime, of ending a dead process's leases, and of expiring in pieces."""
 
-from __future__ import annotations
-
 from replidict.fsm.coordination import CoordinationState
 from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy.leases import HeldLeases

@@ -1,7 +1,5 @@
 """Mutants of `raft.policy.founding`. They have a list of their own, because the seeds of `BoxSite` detect them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

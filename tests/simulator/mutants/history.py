@@ -1,7 +1,5 @@
 """Mutants of the local history."""
 
-from __future__ import annotations
-
 from replidict.messages.peer_messages import Entry
 from replidict.node.assembly import NodeParts
 from replidict.node.local_history import LocalHistory

@@ -1,7 +1,5 @@
 """Mutants of large values, which are stored separately (see `storage.state.large_values`)."""
 
-from __future__ import annotations
-
 from replidict.storage import schema
 from replidict.storage.log import LogRow, ids
 from replidict.storage.schema import put

@@ -1,7 +1,5 @@
 """Mutants of the feature level."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from replidict.messages.peer_messages import LinksAre

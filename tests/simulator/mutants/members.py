@@ -1,7 +1,5 @@
 """Mutants of membership (thesis, chapter 4)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

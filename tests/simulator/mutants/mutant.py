@@ -11,8 +11,6 @@ If the seeds don't find it, write a story, and pass it as `scenario=`. To see wh
 `python -m tests.simulator --mutants --without one-vote-a-term`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -22,7 +20,7 @@ from unittest import mock
 from replidict.options import Options
 from tests.simulator.scenarios import Scenario
 
-Replacements = Iterator[tuple[Any, str, Any]]
+type Replacements = Iterator[tuple[Any, str, Any]]
 
 
 @dataclass(frozen=True)

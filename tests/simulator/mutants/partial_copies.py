@@ -1,7 +1,5 @@
 """Mutants of the rules for processes that copy only some keys."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from replidict.client.partial_copy import PartialCopy, _outcome_of

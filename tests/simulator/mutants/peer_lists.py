@@ -1,8 +1,6 @@
 """Mutants of a cluster that uses `peers=`. The rules are those of `raft.policy.founding`, `raft.reconfiguration` and
 `node.cluster.peer_lists`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from msgspec import structs

@@ -1,7 +1,5 @@
 """Mutants of evicting keys."""
 
-from __future__ import annotations
-
 from replidict.fsm.size import quotas
 from replidict.fsm.size.eviction import Evictor
 from tests.simulator import quota_scenarios as scenarios

@@ -1,7 +1,5 @@
 """Mutants of `node.repair.steps`, `node.repair.leader` and `raft.divergence`."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from replidict.messages.client_messages import RepairVerdict

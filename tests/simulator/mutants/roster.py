@@ -1,7 +1,5 @@
 """Mutants of `raft.roster`. They have a list of their own, because the stories of `histories` detect them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Mutants of the rules for working around slow and half-broken links."""
 
-from __future__ import annotations
-
 from math import inf
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Mutants that rely on what a node knew earlier, or on what only looks like a confirmation."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 from replidict.local_copy.proposals import Proposals

@@ -1,7 +1,5 @@
 """Mutants of the state machine, and of the writes and reads that wait for it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

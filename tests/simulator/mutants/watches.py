@@ -1,7 +1,5 @@
 """Mutants of watches."""
 
-from __future__ import annotations
-
 from itertools import chain
 from typing import Any
 

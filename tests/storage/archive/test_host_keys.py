@@ -1,7 +1,5 @@
 """An SFTP server gets no credentials unless `known_hosts`, read as ssh reads it, allows that."""
 
-from __future__ import annotations
-
 import base64
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """What the uploader puts into an archive, with an archive in memory and a node that is only a list of entries."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import random

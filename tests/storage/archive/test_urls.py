@@ -1,7 +1,5 @@
 """An archive at a URL. `tests/chaos/test_archive.py` uses a real S3 server."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 import uuid
