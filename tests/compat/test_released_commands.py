@@ -102,6 +102,11 @@ int | None
     DatedPut 100 operation: Put, ttl_ms: int | None, lease: int | None, wall_ms: int
     """,
     7: "",
+    8: """
+    TransactWithExpiries 105 checks: list[tuple[bytes, int | None]], writes: list[Write], whole: int | None, ranges: \
+list[tuple[KeyRange, int, int]], read_at: int, expiries: list[tuple[bytes, int | None, bool]]
+    RewriteExisting 107 key: bytes, value: bytes
+    """,
 }
 """For each feature level: the commands and operations that it added, with their tags and fields. A level is added when
 the first release that has it is published, and never changes afterwards."""
