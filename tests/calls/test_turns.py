@@ -197,3 +197,24 @@ def test_a_scan_waits_for_the_turn_of_a_transaction_over_the_whole_dict():
 
     simulate(workload, nodes=1, seconds=10, faults=())
     assert len(runs) == 2
+
+
+@pytest.mark.slow
+def test_slow_transactions_on_a_hot_key_end_within_their_timeout():
+    """Eleven tasks on each of three nodes keep updating one key, for 50 ms each. None loses its place in the line."""
+    counts = []
+
+    async def count(t):
+        visits = t.increment("visits")
+        await asyncio.sleep(0.05)
+        return visits
+
+    async def workload(d, node, random):
+        async def keep_counting():
+            counts.extend([await d.transact(count) for _ in range(8)])
+
+        await d.wait_ready()
+        await asyncio.gather(*(keep_counting() for _ in range(11)))
+
+    simulate(workload, seed=1, seconds=50, faults=())
+    assert sorted(counts) == [*range(1, 3 * 11 * 8 + 1)]
