@@ -49,7 +49,7 @@ def is_interrupted() -> bool:
         return True
     error = sys.exception()
     if error is None and not threading.main_thread().is_alive():
-        error = getattr(sys, "last_value", None)  # it has ended the program
+        error = getattr(sys, "last_exc", None)  # it has ended the program
     cancelled_class = getattr(sys.modules.get("asyncio"), "CancelledError", KeyboardInterrupt)
     seen_ids = set()
     while error is not None and id(error) not in seen_ids:

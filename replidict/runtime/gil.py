@@ -3,7 +3,7 @@
 import sys
 import time
 
-HAS_GIL: bool = getattr(sys, "_is_gil_enabled", lambda: True)()
+HAS_GIL = sys._is_gil_enabled()
 """False on the free-threaded build, where threads run in parallel."""
 
 _next_yield = 0.0
