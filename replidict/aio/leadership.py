@@ -72,6 +72,7 @@ class Leadership(BaseLeadership):
 
     async def _campaign(self) -> None:
         """Acquire the lock and run the work, repeatedly, until the work finishes or this candidate is stopped."""
+        await asyncio.sleep(0)  # an eager task would run before the program has got this candidate
         copy = self._copy
         pause = 0.0
         while True:
@@ -99,7 +100,6 @@ class Leadership(BaseLeadership):
         """Run the work in a task until it ends or the lock is lost, and then release the lock."""
         self._held = held
         work = asyncio.get_running_loop().create_task(self._run_work(held), name=f"leader {self._spec.name}")
-        self._work_task = work
         work.add_done_callback(lambda _: waiter.wake())
         try:
             while not work.done() and not held.lost.is_set():
@@ -126,6 +126,7 @@ class Leadership(BaseLeadership):
 
     async def _run_work(self, held: Held) -> None:
         """Call and await the program's function. Raises `TypeError` if its result can't be awaited."""
+        self._work_task = asyncio.current_task()
         try:
             result = self._work(held)
             if not isawaitable(result):

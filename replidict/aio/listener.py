@@ -44,6 +44,7 @@ class Listener(BaseListener, AsyncClosing):
 
     async def _run(self, first: Iterator[Event[Any, Any]]) -> None:
         try:
+            await asyncio.sleep(0)  # an eager task would run before the program has got this listener
             with self._listening():
                 await self._report(first)
                 async for change in self._watch:

@@ -41,11 +41,12 @@ class Schedule(BaseSchedule, AsyncClosing):
         """At each due time, compute the value and put the job, until the schedule ends."""
         loop = self._loop
         try:
+            await asyncio.sleep(0)  # an eager task would run before the program has got this schedule
             while (due := await driver.run(loop.until_due)) is not None:
                 # The value's function may cancel its own task. That must not end the schedule.
-                self._value_task = asyncio.create_task(self._value_for(due), name=self._task.get_name())
+                value_task = asyncio.create_task(self._value_for(due), name=self._task.get_name())
                 try:
-                    data = await self._value_task
+                    data = await value_task
                 except asyncio.CancelledError as error:
                     if must_end(self._task, error):
                         raise
@@ -58,6 +59,7 @@ class Schedule(BaseSchedule, AsyncClosing):
 
     async def _value_for(self, due: datetime) -> bytes | None:
         """Return the encoded value of a job, or None if its function has failed."""
+        self._value_task = asyncio.current_task()
         try:
             value = self._make_value(due)
             return self._encode(await value if isawaitable(value) else value)

@@ -124,6 +124,7 @@ class Worker(BaseWorker):
         assert isinstance(waiter, TaskWaiter) and task is not None
         running_in.set(self)
         try:
+            await asyncio.sleep(0)  # an eager task would run before the program has got this worker
             while not task.cancelling():
                 job = await waiter.run(self._next_job(slot))
                 if job is None:
