@@ -13,7 +13,14 @@ Rules:
 from collections.abc import Hashable, Sequence
 from typing import Any, Self
 
-from replidict.api.bodies import OUTSIDE_THE_BODY, OpenBody, bypass_error, calling_transaction, is_in_body, running_body
+from replidict.api.bodies import (
+    OUTSIDE_THE_BODY,
+    OpenBody,
+    bypass_error,
+    calling_transaction,
+    may_hold_up_body,
+    running_body,
+)
 from replidict.api.core import DictCore
 from replidict.api.edit import is_in_edit
 from replidict.api.transaction import Transaction
@@ -388,7 +395,7 @@ class Attempts:
     def _get_turns(self) -> Turns | None:
         """Return the call's locks, or None if it must run without any. Inside another transaction or an edit, it could
         deadlock on their locks."""
-        is_nested = is_in_body(self._copy) or is_in_edit(self._copy)
+        is_nested = may_hold_up_body(self._copy) or is_in_edit(self._copy)
         if is_nested or not self._takes_turns or in_node_thread():
             return None
         if self._turns is None:

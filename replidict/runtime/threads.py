@@ -6,6 +6,7 @@ import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
+from contextvars import Context
 from functools import partial
 from operator import call
 from queue import Empty, SimpleQueue
@@ -45,7 +46,7 @@ class _QuietLock:
         self._free.put(None)
 
 
-WaitLock = Lock if getattr(sys, "_is_gil_enabled", lambda: True)() else cast(type[Lock], _QuietLock)
+WaitLock = Lock if sys._is_gil_enabled() else cast(type[Lock], _QuietLock)
 """Creates the locks on which threads wait for a node."""
 
 acquire: Callable[[Lock, bool, float], bool] = (
@@ -239,7 +240,8 @@ class OwnThread:
         """`calls_program` says that the thread runs a function of the program, which may have a breakpoint."""
         self._target = target
         self._calls_program = calls_program
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        # The thread serves all callers, so it must not inherit the context variables of the one that starts it.
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True, context=Context())
         self._mark_for_debuggers(self._thread)
         self._to_start = deque([self._thread])  # emptied by the caller that starts the thread
         self._over = Latch()
