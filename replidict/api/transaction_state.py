@@ -23,7 +23,7 @@ from replidict.calls.read_set import ReadSet
 from replidict.calls.remote_read_set import RemoteReadSet
 from replidict.calls.stale_writes import check_values
 from replidict.calls.value_codec import Typing, ValueCodec
-from replidict.calls.writeback import Assignments, tracker_for
+from replidict.calls.writeback import Assignments, Copies, tracker_for
 from replidict.errors import ReplidictError, raise_copy
 from replidict.fsm import commands as cmd
 from replidict.fsm.key_range import ByPrefix, KeyRange
@@ -218,7 +218,7 @@ class TransactionState:
         self.reads = ReadSet(self.keyspace, copy.history) if is_full else RemoteReadSet(copy, self.keyspace)
         self.outside_reads = OutsideReads(self.reads)
         self.writes = OwnWrites()
-        self.values = tracker_for(writeback, self.writes, assignments)
+        self.values = tracker_for(writeback, self.writes, assignments, self.prefix)
         """Keeps track of the mutable values that the body has read, or is None."""
         self.jobs: list[cmd.FinishJob] = []
         """The jobs that the commit removes from their queues."""
@@ -252,12 +252,10 @@ class TransactionState:
         if self.over:
             raise ReplidictError("this transaction has ended: use the dict itself, or begin another one")
 
-    def enqueue(self, entry: cmd.Append | cmd.PutJob, value: object) -> None:
-        """Have the commit add a job or a stream entry, which was encoded from this value."""
+    def enqueue(self, entry: cmd.Append | cmd.PutJob) -> None:
+        """Have the commit add a job or a stream entry."""
         self.entries.append(entry)
         self.note_growth(entry.value)
-        if self.values is not None:
-            self.values.enqueued(value)
 
     def note_growth(self, value: bytes) -> None:
         """Note that the body has added a write. Raises `EncodingError` if the transaction has become far too large."""
@@ -273,15 +271,16 @@ class TransactionState:
 
     def finish_body(self) -> None:
         """Call this when the body has returned. With `writeback`, store the values that it has changed in place. By
-        default, raise or warn (`LostChangeWarning`) if such a change would be lost."""
+        default, raise `LostChangeWarning` if such a change would be lost."""
         if self.values is not None:
-            self.values.finish(self.has_writes)
+            self.values.finish()
 
     def finish_function(self, result: object) -> None:
-        """Like `finish_body`, for the function of `transact`, which has returned `result`."""
-        if self.values is not None:
-            self.values.returned(result)
-        self.finish_body()
+        """Like `finish_body`, for the function of `transact`, which has returned `result`. A function that writes
+        nothing and returns a result is a query, and may change its copies."""
+        is_query = result is not None and not self.has_writes
+        if not (is_query and isinstance(self.values, Copies)):
+            self.finish_body()
 
     def end(self) -> None:
         """Record that the transaction has committed or failed."""

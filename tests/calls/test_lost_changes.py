@@ -462,11 +462,12 @@ def test_the_memory_for_statements_is_limited(d, monkeypatch):
 def test_an_unknown_interpreter_raises_nothing(d, monkeypatch):
     """Where the bytecode may mean something else, no statement, edit or transaction is refused."""
     monkeypatch.setattr(lost_changes, "IS_KNOWN_INTERPRETER", False)
+    monkeypatch.setattr(lost_changes, "_statements", {})
     for statement in [
         *LOST,
         "d['n'] += d.increment('n')",
         "with d.edit('list') as y: y = [3]",
-        "with d.transaction() as t: y = t['list']; y.append(1); t['list'].append(1); t['n'] += 1",
+        "with d.transaction() as t: t['list'].append(1); t['list'] = []; t['n'] += 1",
     ]:
         assert not refusal_of(statement, d), statement
 

@@ -3,17 +3,19 @@
 import asyncio
 import os
 import pickle
-import warnings
 from collections import defaultdict
+from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import cached_property
 from types import SimpleNamespace
+from unittest import mock
 from uuid import UUID, uuid4
 
 import pytest
 
 from replidict import EncodingError, LostChangeWarning, ReplicatedDict, ReplidictError
+from replidict.calls import writeback
 from replidict.calls.writeback import COPIES_PER_KEY
 from tests.support.clusters import QUICK, alone
 from tests.support.concurrency import write_concurrently
@@ -65,7 +67,7 @@ def test_half_of_a_payment_is_never_committed_in_silence(any_dict):
         if way is pay_with_await and copy_of(any_dict).prefixes is not None:
             continue  # such a block can't read through the node
         any_dict.update(ann={"balance": 50}, takings=0)
-        with warnings.catch_warnings(action="ignore"), pytest.raises(LostChangeWarning, match=r"'ann'.*writeback=True"):
+        with pytest.raises(LostChangeWarning, match=r"t.edit\('ann'\)"):
             way(any_dict)
         assert any_dict.snapshot() == {"ann": {"balance": 50}, "takings": 0}
         way(any_dict, writeback=True)
@@ -74,49 +76,85 @@ def test_half_of_a_payment_is_never_committed_in_silence(any_dict):
         assert any_dict.snapshot() == {"ann": {"balance": 40}, "takings": 20}
 
 
-def test_a_copy_that_is_used_is_not_refused(d):
-    """Changing a value in a transaction is fine if its key is then assigned or deleted, or if the value is
-    stored elsewhere, kept or returned. Warnings are errors in the tests."""
-    kept = []
-    uses = [
+def mark_as_seen(t, use):
+    value = t["ann"]
+    value["seen"] = True
+    t["takings"] += 1
+    return use(t, value)
+
+
+def in_a_block(d, function, *arguments):
+    with d.transaction() as t:
+        return function(t, *arguments)
+
+
+@pytest.mark.parametrize("run", [ReplicatedDict.transact, in_a_block])
+def test_a_changed_copy_must_be_stored_or_replaced(d, run):
+    """A body may change a copy if it then writes the copy's key, or stores the copy under any key. It is not enough to
+    keep the copy, to return it, or to send it as a job or a stream entry."""
+    allowed = [
         lambda t, value: t.set("ann", value),
         lambda t, value: t.set("ann", {"balance": 1}),
-        lambda t, value: t.pop("ann") and None,
+        lambda t, value: t.pop("ann"),
         lambda t, value: t.set("bob", value),
         lambda t, value: t.set("all", {"accounts": [value]}),
+    ]
+    for use in allowed:
+        d["ann"] = {"balance": 50}
+        run(d, mark_as_seen, use)
+    kept = []
+    refused = [
         lambda t, value: d.queue("jobs/").put([value], t),
         lambda t, value: d.stream("log/").append(value, t),
         lambda t, value: kept.append(value),
         lambda t, value: value,
         lambda t, value: (1, [value]),
+        lambda t, value: t,
     ]
-
-    def body(t, use):
-        value = t["ann"]
-        value["seen"] = True
-        return use(t, value)
-
-    for use in uses:
-        d["ann"] = {"balance": 50}
-        d.transact(body, use)
-        d["ann"] = {"balance": 50}
-        with d.transaction() as t:
-            value = t["ann"]
-            value["seen"] = True
-            kept.append(use(t, value))
+    for use in refused:
+        with pytest.raises(LostChangeWarning, match="'ann'"):
+            run(d, mark_as_seen, use)
+    assert d["takings"] == len(allowed)
 
 
-def test_a_loop_over_the_values_is_checked(d):
-    """Changing the values that `t.scan` returns is noticed. A transaction that writes nothing only gets a warning,
-    which points at the program's file."""
+@pytest.mark.parametrize("run", [ReplicatedDict.transact, in_a_block])
+def test_a_body_that_only_changes_copies_is_refused(d, run):
+    """That also holds for values that are still in the list which `t.scan` has returned."""
 
     def reset(t):
-        for _, account in t.scan("a"):
+        accounts = t.scan("a")
+        for _, account in accounts:
             account["balance"] = 0
 
-    with pytest.warns(LostChangeWarning, match="'ann'") as caught:
-        d.transact(reset)
-    assert [each.filename for each in caught] == [__file__]
+    with pytest.raises(LostChangeWarning, match="'ann'"):
+        run(d, reset)
+
+
+def test_a_query_may_change_its_copies(d):
+    """A function that writes nothing and returns a result, even a false one, can't be half done."""
+    d["prices"] = [3, 0, 2]
+
+    def lowest(t):
+        prices = t["prices"]
+        prices.sort()
+        return prices[0]
+
+    assert d.transact(lowest) == asyncio.run(d.aio.transact(lowest)) == 0
+    assert d["prices"] == [3, 0, 2]
+    d.transact(lowest, writeback=True)
+    assert d["prices"] == [0, 2, 3]
+
+
+def test_many_templates_take_linear_time(d, monkeypatch):
+    """The stored values are searched once, however many copies were changed."""
+    count = 200
+    d.update({f"old/{number}": {"number": number} for number in range(count)})
+    monkeypatch.setattr(writeback, "_parts", parts := mock.Mock(wraps=writeback._parts))
+    with d.transaction() as t:
+        for key, record in t.sub("old/").items():
+            record["version"] = 2
+            t[f"new/{key}"] = record
+    assert count <= parts.call_count <= 5 * count
 
 
 def test_an_assignment_before_the_read_stores_no_change(d):
@@ -142,43 +180,6 @@ def test_a_part_of_a_copy_may_be_a_template(d):
     assert d["teams/1"] == {"members": [{"plan": "free", "name": "bob"}]} and "name" not in d["defaults"]["user"]
 
 
-def test_a_function_may_hand_a_changed_copy_to_its_caller(d):
-    """The function of `transact` has not dropped a change if it returns the changed part of a value, or assigns the
-    value to a variable of its caller."""
-    d["inbox"] = {"ids": [2, 1]}
-    kept = None
-
-    def returning(t):
-        t["takings"] += 1
-        ids = t["inbox"]["ids"]
-        ids.sort()
-        return ids
-
-    def assigning(t):
-        nonlocal kept
-        t["takings"] += 1
-        kept = t["inbox"]
-        kept["ids"].sort()
-
-    assert d.transact(returning) == asyncio.run(d.aio.transact(returning)) == [1, 2]
-    d.transact(assigning)
-    assert kept == {"ids": [1, 2]} and d["takings"] == 3
-
-
-def test_returning_the_transaction_keeps_no_copy(d):
-    """The transaction refers to its copies, but the program can't get them back from it."""
-    d["inbox"] = {"ids": [2, 1]}
-
-    def returning(t):
-        t["takings"] += 1
-        inbox = t["inbox"]
-        inbox["ids"].sort()
-        return t
-
-    with pytest.raises(LostChangeWarning, match="inbox"):
-        d.transact(returning)
-
-
 def test_storing_a_part_excuses_no_other_change(d):
     """An item that a body moves to another key would stay in its list as well."""
     d["inbox"] = [{"id": 1}, {"id": 2}]
@@ -199,11 +200,9 @@ class Stock:
         return sum(self.counts.values())
 
 
+@dataclass
 class Shelf:
-    """Has no `__eq__`, so only its encoding tells whether it has changed."""
-
-    def __init__(self):
-        self.stock = Stock({"tea": 1})
+    stock: Stock
 
 
 def test_a_lookup_is_no_change(d, tmp_path):
@@ -217,7 +216,7 @@ def test_a_lookup_is_no_change(d, tmp_path):
         stock.counts["jam"] += amount
 
     with ReplicatedDict(tmp_path / "pickles", codec=codec, options=QUICK, timeout=60) as pickles:
-        pickles["shelf"] = Shelf()
+        pickles["shelf"] = Shelf(Stock({"tea": 1}))
         d["stock/main"] = {"counts": {"tea": 1}}
         for each, find in [(pickles, lambda t: t["shelf"].stock), (d, lambda t: t.sub("stock/", type=Stock)["main"])]:
             each.transact(order, find, 0)
@@ -448,7 +447,7 @@ def test_typed_views(d):
     d["a/ann"] = {"balance": 50}
     accounts = d.sub("a/", type=Account)
     assert accounts.transact(lambda t: t["ann"].balance) == 50
-    with pytest.warns(LostChangeWarning):
+    with pytest.raises(LostChangeWarning):
         accounts.transact(lambda t: setattr(t["ann"], "balance", 0))
     with d.transaction(writeback=True) as t:
         t.sub(accounts)["ann"].balance -= 10
@@ -495,10 +494,10 @@ class Pickles:
 
 
 @pytest.mark.parametrize(
-    ("salt", "make", "can_tell"), [(0, Plain, True), (8, lambda: Account(0), True), (8, Plain, False)]
+    ("salt", "make", "can_tell"), [(0, Plain, False), (8, lambda: Account(0), True), (8, Plain, False)]
 )
 def test_in_doubt_writeback_stores_and_the_default_is_silent(tmp_path, salt, make, can_tell):
-    """With a custom codec, a lost change gives a warning only if the codec's bytes or the class's `==` can prove it.
+    """With a custom codec, a lost change is refused only if the class's `==` proves it, because the bytes may vary.
     `writeback=True` stores the change in any case."""
 
     def change(t):
@@ -509,8 +508,7 @@ def test_in_doubt_writeback_stores_and_the_default_is_silent(tmp_path, salt, mak
     with ReplicatedDict(tmp_path / "pickles", codec=Pickles(salt), options=QUICK, timeout=60) as d:
         d["k"] = make()
         d.transact(lambda t: bool(t["k"]))
-        with warnings.catch_warnings(record=True, action="always") as caught:
+        with pytest.raises(LostChangeWarning) if can_tell else nullcontext():
             d.transact(change)
-        assert len(caught) == can_tell
         d.transact(change, writeback=True)
         assert d["k"].balance == 1
