@@ -9,6 +9,7 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 
 from replidict.errors import StorageError
+from replidict.runtime.files import exists
 from replidict.runtime.fork_hooks import using_sqlite
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import BINARY, sqlite_uri, sync
@@ -29,12 +30,16 @@ def new_file(path: str | os.PathLike[str]) -> Iterator[tuple[Path, Path]]:
     can't be the path of a file, or another `OSError` if the file can't be moved there.
     """
     target = _target(path)
-    if os.path.lexists(target):
+    if exists(target, follow_symlinks=False):
         raise _exists(target)
     temporary = target.with_name(f".{target.name[:200]}.{secrets.token_hex(4)}.part")
     try:
         yield temporary, target
-        _publish(temporary, target)
+        try:
+            rename_without_replacing(temporary, target)
+        except FileExistsError:
+            raise _exists(target) from None
+        sync_name(target)
     finally:
         remove(temporary)
 
@@ -55,17 +60,17 @@ def _exists(target: Path) -> FileExistsError:
     return FileExistsError(errno.EEXIST, "a backup never replaces a file: give another path, or remove it", str(target))
 
 
-def _publish(temporary: Path, target: Path) -> None:
-    """Give a finished file its final name. Raises `FileExistsError` if that name is taken."""
+def rename_without_replacing(temporary: Path, target: Path) -> None:
+    """Give a finished file its final name. Raises `FileExistsError` if that name is taken, or another `OSError`."""
     try:
         os.link(temporary, target)  # unlike a rename, a link never replaces another file
     except FileExistsError:
-        raise _exists(target) from None
+        raise
     except OSError:  # the file system has no hard links
-        if os.path.lexists(target):
-            raise _exists(target) from None
+        if exists(target, follow_symlinks=False):
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target)) from None
         temporary.rename(target)
-    sync_name(target)
+    remove(temporary)
 
 
 def remove(path: Path) -> None:
