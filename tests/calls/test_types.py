@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from decimal import Decimal
-from typing import Annotated, Any
+from typing import Annotated, Any, TypedDict
 from uuid import UUID
 
 import msgspec
@@ -646,3 +646,51 @@ def test_an_alias_may_refer_to_itself(d):
     assert nested["k"] == {"a": [1, {"b": 2}]}
     with pytest.raises(EncodingError):
         nested["k"] = {"a": [None]}
+
+
+class Stock(TypedDict, extra_items=Point):
+    shop: str
+
+
+class Outlet(Stock):
+    city: str
+
+
+@pytest.mark.parametrize("kind", [Stock, Outlet])
+def test_a_typed_dict_has_its_extra_items(d, kind):
+    """The further keys that a `TypedDict` or its base allows are stored, converted and validated."""
+    stock = d.sub("stock/", type=list[kind])
+    value = dict.fromkeys(kind.__required_keys__, "Oslo") | {"tea": Point(1, 2)}
+    stock["k"] = [value]
+    assert stock["k"] == [value] and type(stock["k"][0]["tea"]) is Point
+    with pytest.raises(EncodingError, match="coffee"):
+        stock["k"] = [value | {"coffee": "none"}]
+
+
+def test_a_type_whose_extra_items_would_be_dropped_is_refused(d):
+    """Only pydantic knows `extra_items`, and it can't convert a Struct."""
+
+    class Report(msgspec.Struct):
+        stock: Stock
+
+    with pytest.raises(TypeError, match="msgspec would drop the extra_items of Stock"):
+        d.sub("reports/", type=Report)
+
+
+def test_a_frozendict_may_hold_named_tuples(d):
+    """A `NamedTuple` is read from its dict in a `frozendict`, as it is in a `dict`."""
+    places = d.sub("places/", type=frozendict[str, Point])
+    places["k"] = frozendict(home=Point(1, 2))
+    assert repr(places["k"]) == repr(frozendict(home=Point(1, 2)))
+
+
+def test_an_edit_of_a_frozendict_is_refused(d):
+    """A block could only assign to its variable, which stores nothing. That holds in a frozen dataclass, too."""
+
+    @dataclass(frozen=True)
+    class Plan:
+        limits: frozendict[str, int]
+
+    for kind, value in [(frozendict[str, int], frozendict(a=1)), (Plan, Plan(frozendict(a=1)))]:
+        with pytest.raises(TypeError, match="changed in place"), d.sub("v/", type=kind).edit("k", default=value):
+            pass

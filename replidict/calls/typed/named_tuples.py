@@ -8,6 +8,7 @@ from msgspec import inspect as schema
 from replidict.calls.typed.plain_data import Mismatch, at
 
 _RECORDS: Final = (schema.NamedTupleType, schema.DataclassType, schema.StructType, schema.TypedDictType)
+_MAPPINGS: Final = (schema.DictType, schema.FrozenDictType)
 
 
 def _bare(node: schema.Type) -> schema.Type:
@@ -15,7 +16,7 @@ def _bare(node: schema.Type) -> schema.Type:
 
 
 def _is_stored_as_dict(node: schema.Type) -> bool:
-    return isinstance(node, (*_RECORDS, schema.DictType)) and not getattr(node, "array_like", False)
+    return isinstance(node, (*_RECORDS, *_MAPPINGS)) and not getattr(node, "array_like", False)
 
 
 def is_ambiguous(union: schema.UnionType) -> bool:
@@ -52,7 +53,7 @@ def with_lists(data: Any, node: schema.Type, names: dict[str, str], path: str = 
     if isinstance(node, schema.UnionType):
         node = _member_for(data, node)
     if isinstance(data, dict):
-        if isinstance(node, schema.DictType):
+        if isinstance(node, _MAPPINGS):
             return {key: with_lists(item, node.value_type, names, f"{path}[...]") for key, item in data.items()}
         if not isinstance(node, _RECORDS):
             return data
