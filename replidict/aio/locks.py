@@ -64,8 +64,6 @@ class Lock(BaseLock):
             ValueError: `timeout` is invalid.
             ReplidictError: The name is already used by another kind of lock, or by a semaphore with a different number
                 of permits.
-            NotCommitted: This is a sub-dict's lock, and the cluster is below feature level 8. The call may have waited
-                20 seconds for that level, whatever its timeout, unless the dict has `max_feature_level=7`.
             ClosedError, StorageError: The node has stopped.
         """
         return await self._driver.run(self._acquire_and_keep, blocking, timeout)

@@ -9,21 +9,10 @@ from enum import Enum
 from typing import Any
 
 from replidict.api.core import DictCore, Unpicklable
-from replidict.api.locks import (
-    LEVEL_POLL,
-    Held,
-    NamesStillShared,
-    acquire,
-    is_held,
-    keeps_names_shared,
-    lock_spec,
-    names_still_shared,
-    release,
-)
+from replidict.api.locks import Held, acquire, is_held, lock_spec, release
 from replidict.calls.arguments import check_has_run, check_iterates_nothing
-from replidict.calls.sub_dict_names import shares_names
 from replidict.errors import ClosedError, ReplidictError, raise_copy
-from replidict.local_copy.locks import PREFIX_LEVEL, LockSpec
+from replidict.local_copy.locks import LockSpec
 from replidict.local_copy.waiting import CTRL_C_GRACE, LEADER_POLL, Steps, ThreadWaiter, Waiter, run, while_led
 from replidict.options import Seconds
 from replidict.runtime.cancellation import is_interrupted
@@ -66,14 +55,10 @@ def failure_of(error: BaseException) -> Exception:
 
 
 def candidate_spec(core: DictCore[Any, Any], name: str, ttl: Seconds, info: str) -> LockSpec:
-    """Validate the arguments of `run_as_leader`. Refuses a candidate whose own program keeps it from ever leading."""
+    """Validate the arguments of `run_as_leader`."""
     if core.copy.failure is not None:
         raise_copy(core.copy.failure)
-    spec = lock_spec(name, ttl, shared=False, info=info, prefix=core.keyspace.prefix)
-    if spec.added_prefix and keeps_names_shared(core):
-        why = f"that needs feature level {PREFIX_LEVEL}, and this dict has a lower max_feature_level"
-        raise names_still_shared(spec.name, spec.added_prefix, why)
-    return spec
+    return lock_spec(name, ttl, shared=False, info=info, prefix=core.keyspace.prefix)
 
 
 class BaseLeadership(Unpicklable):
@@ -95,23 +80,9 @@ class BaseLeadership(Unpicklable):
         """Whether this candidate is the leader. This is False as soon as another process may have the lock."""
         return is_held(self._held)
 
-    def _wait_for_lock(self, waiter: Waiter, is_stopping: Callable[[], bool] = lambda: False) -> Steps[Held | None]:
-        """Wait for the candidate's lock. Returns None if the candidate is stopped.
-
-        During an upgrade, a sub-dict's candidate waits for the feature level. If it gave up, nobody would lead once the
-        last old program is gone. Meanwhile, `error` says why it waits.
-        """
-        try:
-            return (yield from acquire(waiter, self._core, self._spec, seconds=None))
-        except NamesStillShared as error:
-            self.error = error
-            logger.warning("run_as_leader(%r) waits, because %s", self._spec.name, error)
-        while shares_names(self._copy) and self._copy.failure is None:
-            if is_stopping():
-                return None
-            yield LEVEL_POLL
-        self.error = None
-        return (yield from acquire(waiter, self._core, self._spec, seconds=None))
+    def _wait_for_lock(self, waiter: Waiter) -> Steps[Held | None]:
+        """Wait for the candidate's lock. Returns None if the candidate is stopped."""
+        return acquire(waiter, self._core, self._spec, seconds=None)
 
     def _report_failed_request(self, error: ReplidictError, log: logging.Logger) -> None:
         """Store and log why the lock can't be requested, unless the whole dict is closed or has stopped."""
@@ -207,7 +178,7 @@ class Leadership(BaseLeadership):
     def _acquire(self) -> Held | None:
         """Wait for the lock. Returns None if `stop` has ended the wait, or if the lock can't be requested."""
         try:
-            return self._waiter.run(self._wait_for_lock(self._waiter, lambda: self._stopping.is_set))
+            return self._waiter.run(self._wait_for_lock(self._waiter))
         except ReplidictError as error:
             self._report_failed_request(error, logger)
             return None

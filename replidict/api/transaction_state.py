@@ -305,8 +305,7 @@ class TransactionState:
             commit.ranges += outside.ranges
             commit.read_at = 0
             commit.whole = min((each for each in (commit.whole, outside.whole) if each is not None), default=None)
-        expiries = self.reads.expiries
-        if expiries and self.copy.feature_level.current >= cmd.TransactWithExpiries.level:
+        if expiries := self.reads.expiries:
             commit.expiries = [*expiries]
             # A key that was read as part of a listing has no check of its own yet.
             checks_of_expiries = [(key, revision) for (key, _, _), revision in expiries.items()]

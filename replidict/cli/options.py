@@ -25,7 +25,6 @@ from replidict.security.modes import security_for
 from replidict.security.secrets import Secret, read_secret, token_text
 from replidict.security.tls import TLS
 from replidict.security.tokens import PREFIX, parse_token
-from replidict.text import printable
 lazy from replidict.api.replicated_dict import ReplicatedDict
 lazy from replidict.cli.local_node import LocalNode
 
@@ -374,10 +373,6 @@ def _network_connector(nodes: list[str], timeout: float, protection: Protection)
     exposed = [each for each in nodes if not is_loopback(split_address(each)[0])]
     security = security_for((exposed or nodes)[0], **protection)
 
-    @functools.cache
-    def warn_once(text: str) -> None:
-        click.echo(f"Warning: {printable(text)}", err=True)
-
     def connect(to: str | None = None) -> Client:
         nonlocal security
         if to is not None and security.tls is not None:
@@ -385,9 +380,7 @@ def _network_connector(nodes: list[str], timeout: float, protection: Protection)
             # `read_certificates`, which requires a node name that a client certificate may lack.
             security = replace(security)
         with about_credentials():
-            client = first_current(nodes if to is None else [to], security, timeout)
-        client.warn = warn_once
-        return client
+            return first_current(nodes if to is None else [to], security, timeout)
 
     return connect
 

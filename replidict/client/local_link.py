@@ -7,14 +7,12 @@ import socket
 from collections.abc import Callable
 from dataclasses import replace
 from math import inf
-from pathlib import Path
 from typing import override
 
 from msgspec.structs import replace as replace_fields
 
 from replidict.client.link import NodeLink, decode_with
-from replidict.client.rpc import Client, UnreachableError
-from replidict.errors import ReplidictError, StorageError, WrongRelease
+from replidict.errors import ReplidictError, StorageError
 from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy.loop import LONGEST_PAUSE
 from replidict.messages import copy_messages as msg
@@ -23,12 +21,10 @@ from replidict.runtime.logging_thread import Logger
 from replidict.runtime.node_watchdog import Stuck, stuck_after
 from replidict.runtime.poller import make_poller
 from replidict.runtime.threads import clock
-from replidict.security.modes import Security
-from replidict.signals import ignoring
 from replidict.status import Status
 from replidict.transport.framing import WireError
 from replidict.transport.unix import UnixConnection
-from replidict.version import OLDEST, THIS
+from replidict.version import THIS
 
 logger = Logger(__name__)
 
@@ -40,15 +36,6 @@ REFUSED_PAUSE = 0.5
 
 FAILS_AGAIN = 60.0
 """If the node fails twice within this many seconds, this copy stops instead of looking for another node process."""
-
-
-def check_release(directory: Path, attached: msg.Attached, timeout: float) -> None:
-    """Raise `WrongRelease` if the node in a directory, which has sent this answer, runs a release before `OLDEST`."""
-    if attached.level < OLDEST.level:
-        raise WrongRelease(f"it runs a release of replidict before {OLDEST.version}")
-    if attached.level == OLDEST.level:  # several releases have that level, and only a client's handshake tells which
-        with ignoring(UnreachableError):
-            Client(str(directory), security=Security("plain"), timeout=timeout, at=directory).close()
 
 
 class LocalLink(NodeLink):

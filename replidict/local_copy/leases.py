@@ -164,16 +164,6 @@ class HeldLeases:
         """The ids of the leases that this process holds or has requested."""
         return (*self._held,)  # atomic even without the GIL, unlike `tuple(...)`
 
-    def renew_older_than(self, seconds: float) -> None:
-        """Renew the leases now if one that is in use was last renewed longer ago than this."""
-        now = self._consensus.clock()
-        for lease in list(self._held.values()):
-            if lease.granted and lease.users and lease.counts_from + seconds < now < lease.renewal:
-                lease.renewal = now
-                self.changed = True
-        if self.changed:
-            self._proposals.flush()
-
     def is_of_registration(self, lease_id: int) -> bool:
         """Whether this process holds a lease for a registration."""
         lease = self._held.get(lease_id)

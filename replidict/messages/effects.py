@@ -34,7 +34,7 @@ class Row(SentItem, frozen=True, gc=False, array_like=True, tag=1):
     wall_ms: int = 0
     """The key's wall-clock deadline as a Unix time in milliseconds, or 0."""
     own_deadline: int | None = None
-    """If the key has a lease, the end of its own ttl, or None. Releases before feature level 8 don't send it."""
+    """If the key has a lease, the end of its own ttl, or None."""
 
 
 class WatchEvent(KeyChange, frozen=True, gc=False, array_like=True, tag=2):

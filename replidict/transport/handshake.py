@@ -73,7 +73,7 @@ class Hello(Preamble, frozen=True, tag=1):
     max_frame_bytes: Number = FRAME_MAX
     """The largest frame that a node takes from the holder of a token."""
     highest_level: Number = 0
-    """The highest feature level that the sender supports. Release 1.3.3 sends a lower one in `level`."""
+    """Unused, but the fields after it must keep their positions."""
     lineage: Lineage = Lineage()
 
     @property
@@ -84,7 +84,7 @@ class Hello(Preamble, frozen=True, tag=1):
     @property
     def release(self) -> Release:
         """The sender's release."""
-        return Release(max(self.level, self.highest_level), printable(self.version_name))
+        return Release(self.level, printable(self.version_name))
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -267,7 +267,6 @@ def _new_hello(me: NodeIdentity, security: Security, max_frame_bytes: int) -> He
         last_index=me.last_index,
         token_id="" if security.token is None else security.token.id,
         max_frame_bytes=max_frame_bytes,
-        highest_level=THIS.level,
         lineage=me.lineage,
     )
 

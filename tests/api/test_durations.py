@@ -136,10 +136,9 @@ class AsCoroutines:
         return getattr(self._aio, name)
 
 
-@pytest.mark.parametrize("level", [7, None])
-def test_keep_ttl_does_not_bring_an_ended_key_back(level):
+def test_keep_ttl_does_not_bring_an_ended_key_back():
     """`keep_ttl=True` raises `KeyError` for a key that has expired, which it would otherwise store for ever."""
-    with Cluster(1, options=Options(max_feature_level=level)) as cluster:
+    with Cluster(1) as cluster:
         d = cluster[0]
         sessions = d.sub("sessions/")
         sessions.set("k", 1, ttl=60)

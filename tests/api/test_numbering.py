@@ -4,7 +4,7 @@ from itertools import islice
 
 import pytest
 
-from replidict import HistoryLost, Options, ReplicatedDict
+from replidict import HistoryLost, ReplicatedDict
 from replidict.fsm import numbering
 from replidict.fsm.queues import key_of
 from replidict.node.serving import chunks
@@ -85,12 +85,10 @@ def test_a_gap_in_imported_numbers_is_no_loss(any_dict, caplog):
     assert "skips" not in caplog.text
 
 
-@pytest.mark.parametrize("level", [7, 8])
-def test_a_restore_gives_no_job_number_again(tmp_path, level):
-    """The backup may be from before the rise, may lack the queue, and may be restored twice."""
-    with ReplicatedDict(tmp_path / "old", options=Options(max_feature_level=level)) as d:
-        d.backup(tmp_path / "backup")
+def test_a_restore_gives_no_job_number_again(tmp_path):
+    """The backup may lack the queue, and may be restored twice."""
     with ReplicatedDict(tmp_path / "old") as d:
+        d.backup(tmp_path / "backup")
         d.queue("q/").put("first")
         d[key_of("q/", 5 * numbering.LOST_AT_MOST)] = "as if millions of jobs had followed"
         numbers = [d.queue("q/").put("lost")]

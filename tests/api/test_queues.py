@@ -6,7 +6,6 @@ import queue
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
-from itertools import islice
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -17,7 +16,6 @@ from replidict import (
     HistoryLost,
     LeaseLost,
     NotCommitted,
-    Options,
     OutcomeUnknown,
     Queue,
     ReplicatedDict,
@@ -473,38 +471,16 @@ def test_a_new_follower_is_told_if_its_backlog_is_cleared(d: Dict, monkeypatch: 
             entries.next(timeout=60)
 
 
-def test_below_level_8_a_follower_is_warned_of_dropped_entries(tmp_path: Path, caplog) -> None:
-    """Once older entries have come back, the dropped ones look like unused numbers. A new follower has missed nothing.
-    What `keep` drops before the rise counts after it."""
-    with ReplicatedDict(tmp_path, options=Options(max_feature_level=7)) as d:
-        for n in range(5):
-            d.stream("s/", keep=1).append(n)
-            d.stream("later/", keep=1).append(n)
-        d.update({f"s/{n:016}": "imported" for n in (1, 2)})
-        with d.stream("s/").follow(after=0) as entries:
-            assert [next(entries).number for _ in range(3)] == [1, 2, 5]
-        assert "skips" not in caplog.text
-        with d.stream("s/").follow(after=1) as entries:
-            assert [next(entries).number for _ in range(2)] == [2, 5]
-        assert "skips the numbers 3 to 4" in caplog.text
-    with ReplicatedDict(tmp_path) as d:
-        d.update({f"later/{n:016}": "imported" for n in (1, 2)})
-        with d.stream("later/").follow(after=1) as entries, pytest.raises(HistoryLost, match="entry 3 "):
-            list(islice(entries, 2))
-
-
-def test_a_follower_is_not_warned_of_the_numbers_that_a_restore_skips(tmp_path: Path, caplog) -> None:
+def test_a_follower_passes_the_numbers_that_a_restore_skips(tmp_path: Path) -> None:
     """`keep` has dropped none of them."""
-    options = Options(max_feature_level=7)
-    with ReplicatedDict(tmp_path / "old", options=options) as old:
+    with ReplicatedDict(tmp_path / "old") as old:
         old.stream("s/").append("read")
         old.stream("s/").append("unread")
         old.backup(tmp_path / "backup")
     ReplicatedDict.restore(tmp_path / "backup", tmp_path / "new")
-    with ReplicatedDict(tmp_path / "new", options=options) as new, new.stream("s/").follow(after=1) as entries:
+    with ReplicatedDict(tmp_path / "new") as new, new.stream("s/").follow(after=1) as entries:
         new.stream("s/").append("new")
         assert [next(entries).value for _ in range(2)] == ["unread", "new"]
-    assert "a follower skips" not in caplog.text
 
 
 def test_a_new_follower_reads_imported_entries_with_many_gaps(d: Dict) -> None:

@@ -2,7 +2,7 @@
 
 import json
 import pickle
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
 
@@ -253,11 +253,3 @@ def test_a_changed_ttl_ends_a_transaction_that_computes_its_sums(tmp_path):
         view["k"] = 1
         expire = partial(view.expire, "k", 60)
         assert not commits(d, view, lambda t, view: (t.versioned("a/k"), t.increment("n")), expire)
-
-
-def test_a_ttl_is_not_checked_below_feature_level_8(tmp_path):
-    """The transaction still commits, as it does for the members of the earlier release."""
-    with ReplicatedDict(tmp_path, options=replace(QUICK, max_feature_level=7), timeout=60) as d:
-        view = d.sub("a/")
-        view["k"] = 1
-        assert commits(d, view, TTL_READS[0], partial(view.expire, "k", 60))

@@ -2,15 +2,13 @@
 
 import asyncio
 import queue
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from replidict import AccessDenied, DictFull, LockLost, NotCommitted, Options, ReplicatedDict
-from replidict.node import feature_level
+from replidict import AccessDenied, DictFull, LockLost, ReplicatedDict
 from replidict.testing import steal_lock
 from tests.support.aio import done, inside, until
-from tests.support.clusters import QUICK, alone, free_addresses, wait_until
+from tests.support.clusters import QUICK, alone, free_addresses
 from tests.support.wire import SECRET
 
 
@@ -147,62 +145,6 @@ def test_each_lock_that_a_sub_dict_lists_can_be_broken_by_that_name(d, full_name
         assert steal_lock(tenant, full_name) == 1
 
 
-def test_below_level_8_a_sub_dict_takes_no_lock_of_its_own(tmp_path):
-    """While programs of 1.3.3 may be running, a sub-dict's lock is refused unless it has its full name. What only looks
-    at locks, or breaks them, still means those of the whole dict, as those programs do."""
-    with ReplicatedDict(tmp_path, options=Options(max_feature_level=7)) as d:
-        tenant = d.sub("a/")
-        for take in (
-            tenant.lock("x").acquire,
-            tenant.semaphore("x", 2).__enter__,
-            lambda: asyncio.run(tenant.aio.lock("x").acquire(blocking=False)),
-            lambda: tenant.run_as_leader("x", lambda held: None),
-        ):
-            with pytest.raises(NotCommitted, match=r"feature level 8.*d\.lock\('x'\).*d\.lock\('a/x'\)"):
-                take()
-        assert d.lock("x").acquire() and tenant.lock("a/y").acquire()
-        assert [each.name for each in tenant.locks()] == ["a/y", "x"]
-        assert tenant.break_lock("x", token=tenant.leader("x").token)
-
-
-def test_a_candidate_that_waits_for_the_level_can_be_stopped(tmp_path, caplog):
-    """A sub-dict's candidate says why it doesn't lead yet, and `stop` ends its wait."""
-
-    async def stop_waiting_task(tenant):
-        async with tenant.run_as_leader("y", asyncio.sleep) as candidate:
-            await until(lambda: candidate.error is not None, "it says why")
-
-    address = free_addresses(1)[0]
-    with (
-        ReplicatedDict(tmp_path, address=address, options=Options(max_feature_level=7)),
-        ReplicatedDict.connect(address, timeout=60) as d,
-    ):
-        candidate = d.sub("a/").run_as_leader("x", lambda held: None)
-        wait_until(lambda: "run_as_leader('a/x') waits" in caplog.text, "it says why")
-        assert "max_feature_level=7" in str(candidate.error)
-        candidate.stop()
-        assert "stopped" in repr(candidate)
-        asyncio.run(stop_waiting_task(d.aio.sub("a/")))
-
-
-def test_a_token_that_a_sub_dict_created_below_level_8_stays_its_own(tmp_path):
-    """Such a token has no prefix in its name. Its sub-dict can still list, change and revoke it, and no other can."""
-    with ReplicatedDict(tmp_path, options=Options(max_feature_level=7)) as d:
-        d.sub("a/").create_token("ci", write="")
-    with ReplicatedDict(tmp_path) as d:
-        wait_until(lambda: d.status().feature_level >= 8, "the level has risen")
-        a, b = d.sub("a/"), d.sub("b/")
-        with pytest.raises(ValueError, match="already a token named 'ci'"):
-            a.create_token("ci", write="")
-        for change in (b.revoke_token, lambda name: b.update_token(name, write="")):
-            with pytest.raises(ValueError, match="'ci' has rights outside the sub-dict 'b/'"):
-                change("ci")
-        b.create_token("ci", write="")
-        a.update_token("ci", write="builds/")
-        assert [(each.name, each.write) for each in d.tokens()] == [("b/ci", ("b/",)), ("ci", ("a/builds/",))]
-        assert a.revoke_token("ci") and [each.name for each in d.tokens()] == ["b/ci"]
-
-
 def test_revoking_a_sub_dicts_token_without_its_prefix_is_refused(d):
     """The whole dict used to know the token by that name. Returning False would leave it valid unnoticed."""
     d.sub("a/").create_token("ci", write="")
@@ -274,20 +216,3 @@ def test_the_locks_of_a_sub_dict_that_a_token_may_not_read_are_refused(tmp_path)
         assert program.sub("a/").locks() == ()
         with pytest.raises(AccessDenied):
             program.sub("b/").locks()
-
-
-def test_the_first_lock_after_an_upgrade_waits_for_the_level(tmp_path, monkeypatch, caplog):
-    """A node holds the level back after each start. A program that takes a lock at once still starts, instead of
-    failing and beginning that wait again. Its own lock with a long ttl doesn't keep the level down."""
-    monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
-    monkeypatch.setattr(feature_level, "LOCKS_POLL", 0.01)
-    monkeypatch.setattr("replidict.api.locks.LEVEL_RENEWAL", 0.0)
-    address = free_addresses(1)[0]
-    with ReplicatedDict(tmp_path, address=address, options=Options(max_feature_level=7)) as d:
-        d["k"] = 1
-    with ReplicatedDict(tmp_path, address=address) as d, ThreadPoolExecutor(1) as thread, d.lock("y", ttl=3600):
-        lock = d.sub("a/").lock("x")
-        acquiring = thread.submit(lock.acquire, blocking=False)
-        wait_until(lambda: "the lock 'a/x' waits" in caplog.text or acquiring.done(), "it waits")
-        monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 0.0)
-        assert acquiring.result() and d.status().feature_level >= 8

@@ -359,15 +359,6 @@ def test_a_key_that_is_deleted_while_it_is_absent_comes_back(d, now):
     assert d.revert(now(1), until=now(2)) == (1, 0, 0)
 
 
-def test_an_undo_works_below_feature_level_8(tmp_path, now):
-    """It needs no command that the previous release lacks, and still keeps a write that comes during the call."""
-    with ReplicatedDict(tmp_path / "d", options=replace(QUICK, max_feature_level=7)) as d:
-        d.update(a=1, b=1)
-        d.update(a=2, b=2)
-        result = undo_disturbed(d, now(1), now(2), lambda: d.set("a", 3), skip_changed=True)
-        assert result.skipped == 1 and d == {"a": 3, "b": 1}
-
-
 def test_two_undos_at_once_both_succeed(d, now):
     """A key that gets its earlier state during the call doesn't count as changed."""
     d.set_many({"a": 1, "b": 1}, ttl=600)

@@ -20,7 +20,7 @@ from tests.support.wire import SECRET
 @pytest.fixture
 def stopped(tmp_path):
     """The directory of a dict that nobody has open."""
-    with ReplicatedDict(tmp_path / "d", options=Options(max_feature_level=7)) as d:
+    with ReplicatedDict(tmp_path / "d", options=Options(max_feature_level=8)) as d:
         d["k"] = "v"
     return tmp_path / "d"
 

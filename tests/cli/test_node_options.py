@@ -30,7 +30,7 @@ def serve(tmp_path, monkeypatch):
 
 def test_every_option_can_be_set(serve):
     """`serve --option NAME=VALUE` sets every field of `Options`, with values written as Python prints them."""
-    wanted = Options(durability="process", lease_reads=True, switch_interval=None, heartbeat=0.05, max_feature_level=7)
+    wanted = Options(durability="process", lease_reads=True, switch_interval=None, heartbeat=0.05, max_feature_level=8)
     assert serve(*(f"--option={name}={value}" for name, value in asdict(wanted).items())) == wanted
 
 

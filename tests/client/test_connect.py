@@ -344,11 +344,11 @@ def test_a_renewal_overtakes_what_is_stuck(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_connect_needs_the_oldest_feature_level(tmp_path, monkeypatch):
-    """`connect` fails with an error that names both levels while the cluster is below the level of 1.3.3."""
+    """`connect` fails with an error that names both levels while the cluster is below the level of 2.0.0."""
     monkeypatch.setattr("replidict.node.feature_level.FeatureLevel._highest_possible", lambda self: 5)
     with (
         single_node(tmp_path / "n") as (_, address),
-        pytest.raises(ReplidictError, match="connect needs feature level 7, and its cluster has level 5"),
+        pytest.raises(ReplidictError, match="connect needs feature level 8, and its cluster has level 5"),
     ):
         connect(address, timeout=3.0)
 

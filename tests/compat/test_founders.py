@@ -1,4 +1,4 @@
-"""Clusters that 1.3.3 has created with `peers=`, during and after their upgrade, in real processes."""
+"""Clusters that earlier releases have created with `peers=`, during and after their upgrade, in real processes."""
 
 import shutil
 from collections.abc import Iterator
@@ -18,11 +18,11 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[list[Process]]:
-    """Three nodes of 1.3.3 with the same `peers=`, which are not started yet."""
+    """Three nodes of the previous release with the same `peers=`, which are not started yet."""
     addresses = own_addresses(3)
     nodes = [Process(tmp_path / f"n{number}", address, addresses) for number, address in enumerate(addresses)]
     for node in nodes:
-        node.tree = old_release.sources("1.3.3")
+        node.tree = old_release.sources(old_release.PREVIOUS)
         node.protect(SECRET)
     yield nodes
     for node in nodes:
@@ -46,17 +46,34 @@ def all_vote(nodes: list[Process]) -> None:
     wait_until(lambda: all(map(votes, nodes)), "all three vote")
 
 
+def wait_until_raised(nodes: list[Process], level: int) -> None:
+    wait_until(lambda: all(node.status()["feature_level"] == level for node in nodes), "the level has risen")
+
+
 def are_upgraded_with(nodes: list[Process], content: dict[str, int]) -> None:
     all_vote(nodes)
-    wait_until(lambda: all(node.status()["feature_level"] == LEVEL for node in nodes), "the level has risen")
+    wait_until_raised(nodes, LEVEL)
     assert equal_copies(nodes) == content
 
 
-def test_the_founders_are_upgraded_one_by_one(nodes: list[Process]) -> None:
+def start_with_1_3_3(nodes: list[Process]) -> None:
+    """That release made an empty node with `peers=` a member at once."""
+    for node in nodes:
+        node.tree = old_release.sources("1.3.3")
+        node.start()
+
+
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("founded_by", ["1.3.3", old_release.PREVIOUS])
+def test_the_founders_are_upgraded_one_by_one(nodes: list[Process], founded_by: str) -> None:
     """Each upgraded founder writes at once, and keeps its id. Afterwards, one that loses its disk gets its vote
     back."""
-    start_all(nodes)
-    wait_until(lambda: all(node.status()["feature_level"] == 7 for node in nodes), "all founders have met")
+    for release in dict.fromkeys([founded_by, old_release.PREVIOUS]):
+        for node in nodes:
+            node.kill()
+            node.tree = old_release.sources(release)
+        start_all(nodes)
+        wait_until_raised(nodes, old_release.EARLIER_LEVELS[release])
     for number, node in enumerate(nodes):
         node_id = node.status()["node_id"]
         upgrade(node)
@@ -70,51 +87,46 @@ def test_the_founders_are_upgraded_one_by_one(nodes: list[Process]) -> None:
 
 @pytest.mark.parametrize("has_directory", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
 def test_the_third_founder_has_never_taken_part(nodes: list[Process], has_directory: bool) -> None:
-    """The two others are upgraded one by one. The third waits for them, and then votes, whether its directory is empty
-    or was created by 1.3.3 while the others were down."""
+    """The two others are stopped and upgraded from 1.3.3. The third waits for them, and then votes, whether its
+    directory is empty or was created by 1.3.3 while the others were down."""
     *founders, third = nodes
     if has_directory:
-        third.start().close()
-    start_all(founders)
+        start_with_1_3_3([third])
+        third.close()
+    start_with_1_3_3(founders)
     founders[0].do("set", "old", 1, timeout=60)
     upgrade(third)
-    waits_for(third, "replidict 1.3.3 can't admit a node with peers=")
+    waits_for(third, "runs replidict 1.3.3")
     for node in founders:
         upgrade(node)
     third.do("set", "new", 2, timeout=60)
     are_upgraded_with(nodes, {"old": 1, "new": 2})
 
 
-def test_an_emptied_node_waits_while_an_old_node_leads(nodes: list[Process]) -> None:
-    """An upgraded member tells it why. Once that member leads, the node is admitted, and the old one follows."""
+@pytest.mark.exhaustive
+def test_an_emptied_node_is_admitted_by_an_old_leader(nodes: list[Process]) -> None:
+    """A member may lose its disk in the middle of an upgrade."""
     start_all(nodes)
     old = leader(nodes)
-    upgraded, emptied = (node for node in nodes if node is not old)
+    other, emptied = (node for node in nodes if node is not old)
     old.do("set", "key", 1, timeout=60)
-    for node in (upgraded, emptied):
-        upgrade(node)
-        start_all([node])
-    wait_until(lambda: old.call("transfer_leadership", old.address).ok, "the old node leads")
     emptied.kill()
     shutil.rmtree(emptied.path)
-    emptied.start()
-    waits_for(emptied, f"the leader {old.address} runs replidict 1.3.3")
-    old.do("transfer_leadership", upgraded.address, timeout=60)
+    upgrade(emptied)
     all_vote(nodes)
-    upgraded.kill()
-    emptied.do("set", "with the old node's vote", 2, timeout=60)
-    assert equal_copies([old, emptied]) == {"key": 1, "with the old node's vote": 2}
+    other.kill()
+    emptied.do("set", "with the new node's vote", 2, timeout=60)
+    assert equal_copies([old, emptied]) == {"key": 1, "with the new node's vote": 2}
 
 
-def test_a_first_start_with_both_releases_goes_on_after_the_upgrade(nodes: list[Process]) -> None:
-    """An empty founder of 1.3.3 claims to have a cluster. That doesn't keep the others from creating one with it once
-    it is upgraded."""
-    old, *new = nodes
-    old.start()
-    for node in new:
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("new_count", [2, 1])
+def test_a_first_start_with_both_releases(nodes: list[Process], new_count: int) -> None:
+    """The founders create one cluster, whose level rises once all of them are upgraded."""
+    for node in nodes[:new_count]:
+        node.tree = ROOT
+    start_all(nodes)
+    nodes[0].do("set", "key", 1, timeout=60)
+    for node in nodes[new_count:]:
         upgrade(node)
-    for node in new:
-        waits_for(node, f"an upgrade of {old.address}")
-    upgrade(old)
-    old.do("set", "key", 1, timeout=60)
     are_upgraded_with(nodes, {"key": 1})

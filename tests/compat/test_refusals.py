@@ -1,4 +1,4 @@
-"""A node, program or command from before 1.3.3 is refused. Both sides say why, and the cluster goes on."""
+"""A node, program or command from before 2.0.0 is refused. Both sides say why, and the cluster goes on."""
 
 import re
 import shutil
@@ -19,7 +19,7 @@ from tests.support.processes import ROOT, Process, equal_copies, leader, own_add
 
 pytestmark = pytest.mark.slow
 
-TOO_OLD = ["1.3.2", "0.6.0"]
+TOO_OLD = ["1.3.3", "0.6.0"]
 SHARES = pytest.mark.skipif(sys.platform == "win32", reason="earlier releases can't share a dict there")
 
 
@@ -29,11 +29,9 @@ def refusal_of(release):
     )
 
 
-def test_the_version_decides():
-    """Releases are compared by their numbers, because many share a feature level."""
-    assert [version for version, level in EARLIER_LEVELS.items() if not Release(level, version).is_too_old] == ["1.3.3"]
-    assert not any(Release(7, version).is_too_old for version in ("1.3.10", "1.10.0", "2.0.0rc1", "10.0.0"))
-    assert all(Release(7, version).is_too_old for version in ("", "unknown", "1.3", "0.10.0"))
+def test_only_the_previous_release_is_accepted():
+    """All earlier ones have a lower feature level."""
+    assert [version for version, level in EARLIER_LEVELS.items() if not Release(level, version).is_too_old] == ["2.0.0"]
 
 
 @pytest.mark.further_cases_exhaustive
@@ -51,7 +49,7 @@ def test_an_old_program_is_refused(tmp_path, caplog, release, program):
     """The program fails with the reason, and the node logs it. Its leader, members and data stay as they are."""
     header = "import sys; from replidict import ReplicatedDict; path, address, free = sys.argv[1:]\n"
     if program.startswith("main"):
-        header += f"from replidict.{'cli' if release == '1.3.2' else 'command'}.main import main\n"
+        header += f"from replidict.{'cli' if release == '1.3.3' else 'command'}.main import main\n"
     with cluster(tmp_path, 1, timeout=60) as (node,):
         let_attach(node)
         node["k"] = "new"
@@ -67,7 +65,7 @@ def test_an_old_program_is_refused(tmp_path, caplog, release, program):
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("release", TOO_OLD)
 def test_an_old_member_is_refused(tmp_path, capfd, release):
-    """A member that is upgraded past 1.3.3 and the old members name each other's release. The old ones go on without
+    """A member that is upgraded past 2.0.0 and the old members name each other's release. The old ones go on without
     it, until the upgraded ones are the majority."""
     addresses = own_addresses(3)
     nodes = [Process(tmp_path / f"n{n}", own, set(addresses) - {own}, timeout=60) for n, own in enumerate(addresses)]
@@ -130,7 +128,7 @@ def test_an_old_node_that_may_have_the_same_dict_is_not_taken_for_silence(tmp_pa
     stopped."""
     old_address, address = addresses = own_addresses(2)
     old = Process(tmp_path / "old", old_address)
-    old.tree = sources("1.3.2")
+    old.tree = sources("1.3.3")
     old.discover([old_address], voter_count=1)
     open_new = partial(ReplicatedDict, tmp_path / "new", address=address, discover=addresses, voter_count=1, timeout=60)
     try:
@@ -141,7 +139,7 @@ def test_an_old_node_that_may_have_the_same_dict_is_not_taken_for_silence(tmp_pa
         else:
             ReplicatedDict.restore(old.path, tmp_path / "new", address=address)
         old.start()
-        with pytest.raises(StorageError, match=f"was not opened.*{refusal_of('1.3.2')}"):
+        with pytest.raises(StorageError, match=f"was not opened.*{refusal_of('1.3.3')}"):
             open_new()
     finally:
         old.kill()
@@ -154,9 +152,9 @@ def test_an_old_node_that_may_have_the_same_dict_is_not_taken_for_silence(tmp_pa
 @pytest.mark.parametrize(
     ("release", "options", "why"),
     [
-        ("1.3.2", {}, "Stop them all.*runs replidict 1.3.2"),
-        ("0.6.0", {}, "Stop them all.*before 1.3.3"),
-        ("1.3.3", {"max_feature_level": 6}, "Stop them all.*max_feature_level=6"),
+        ("1.3.3", {}, "Stop them all.*before 2.0.0"),
+        ("0.6.0", {}, "Stop them all.*before 2.0.0"),
+        ("2.0.0", {"max_feature_level": 7}, "Stop them all.*Finish the upgrade to level 8 first"),
     ],
 )
 def test_an_old_shared_node_is_refused(tmp_path, release, options, why):

@@ -27,19 +27,7 @@ DATA = Path(__file__).parent / "data"
 RELEASES = sorted(names.parent.name for names in DATA.glob("*/names"))
 
 
-EXPLAINED = {
-    r"replidict\.errors\.(brief|counted|from_signal|ignoring|noun_for|printable|reraise_signal)\b": (
-        "internal helpers, which no page has named"
-    ),
-    r"^(default )?replidict\.http\.asgi:? token": "a listed break: asgi requires token=",
-    r"^default replidict\.contrib\..* (pickle=False|linearizable=True)$": "None means the same, unless a URL sets it",
-    r"^replidict\.Past: (archive|when)": "an internal constructor: only `Archive.at` makes a `Past`",
-    r"^repeatable \$ replidict delete --prefix$": "it was repeatable only to refuse a second one, as it still does",
-    r"^replidict\.contrib\.tooz\.ReplidictLock:": "a listed break: only `get_lock` makes a lock",
-    r"^replidict\.errors\.NoCredentials\b": "an internal subclass, which no page has named",
-    r"^default .*\.transaction linearizable=False$": "a listed break: a block begins from an up-to-date copy",
-    r"\.(LeaseLost|LockLost) < NotCommitted$": "a listed break: they are a NotCommitted only if they refuse a write",
-}
+EXPLAINED: dict[str, str] = {}
 """Patterns for the recorded lines that no longer hold, and why that breaks no program or is a listed break."""
 
 

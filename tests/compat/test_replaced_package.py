@@ -16,7 +16,7 @@ from tests.support.wheel import ROOT, files_from_outside
 PROGRAM = """
 import sys, replidict
 
-options = replidict.Options(max_feature_level=7)
+options = replidict.Options(max_feature_level=8)
 with replidict.ReplicatedDict(sys.argv[1], share=True, options=options, timeout=60) as d:
     d["kept"] = "value"
     print(replidict.__version__, flush=True)
@@ -62,7 +62,7 @@ def test_a_program_goes_on_after_an_upgrade(release, tmp_path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("release", ["0.9.0", "1.3.2"])
+@pytest.mark.parametrize("release", ["0.9.0", "1.3.3"])
 def test_a_program_that_is_too_old_for_the_new_node_is_told_so(release, tmp_path):
     """If this release is installed while a program that is too old for it runs, the program's next write fails with an
     error that says to upgrade, not with an `ImportError`."""

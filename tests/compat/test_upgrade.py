@@ -9,7 +9,6 @@ import json
 import os
 import re
 import select
-import signal
 import subprocess
 import sys
 import threading
@@ -37,7 +36,6 @@ from tests.support.processes import (
     leader,
     own_addresses,
     start_all,
-    stop,
     wait_for_equal_digests,
 )
 from tests.support.wire import SECRET
@@ -244,48 +242,6 @@ def old_program(*arguments: object, release: str = PREVIOUS) -> Iterator[Callabl
     assert process.returncode == 0
 
 
-def test_programs_of_both_releases_never_hold_the_same_lock(make: Nodes) -> None:
-    """`sub("a/").lock("x")` is another lock in 1.3.3 than here. So at level 7 it is refused, and a candidate waits. The
-    level rises only when the old program's lock has ended, even if that program has lost its connection."""
-    make.secret = SECRET
-    [address] = own_addresses(1)
-    node = make.new(None, address)
-    node.use_options(max_feature_level=7)
-    start_all([node])
-    leads = threading.Event()
-    with ReplicatedDict.connect(address, secret=SECRET, timeout=60) as d:
-        tenant = d.sub("a/")
-        with old_program("connect", address, release="1.3.3") as evaluate:
-            assert evaluate("(lock := d.sub('a/').lock('x', ttl=600)).acquire()") == "True"
-            assert evaluate("(full := d.sub('a/').lock('a/y')).acquire()") == "True"
-            with pytest.raises(NotCommitted, match=r"needs feature level 8.*d\.lock\('x'\)"):
-                tenant.lock("x").acquire(blocking=False)
-            assert not d.lock("x").acquire(blocking=False) and not tenant.lock("a/y").acquire(blocking=False)
-            assert evaluate("full.release()") == "None"
-            candidate = tenant.run_as_leader("x", lambda held: leads.set() or held.lost.wait())
-            wait_until(lambda: candidate.error is not None, "the candidate says why it waits")
-
-            # The old program misses the restart that ends the upgrade, and still counts on its lock.
-            pid = int(evaluate("__import__('os').getpid()"))
-            stop(pid)
-            try:
-                node.close()
-                node.use_options(max_feature_level=None)
-                start_all([node])
-                wait_until(lambda: "has been renewed" in str(node.status()["level_waits_for"]), "it waits")
-                assert not leads.is_set()
-            finally:
-                os.kill(pid, signal.SIGCONT)
-            assert evaluate("lock.held.check(), lock.release()") == "(None, None)"
-
-        assert leads.wait(120) and candidate.error is None
-        assert d.status().feature_level == LEVEL and [each.name for each in d.locks()] == ["a/x"]
-        tree = old_release.sources("1.3.3")
-        late = subprocess.run(old_program_command("connect", address), cwd=tree, input=b"", capture_output=True)
-        assert b"upgrade it" in late.stderr
-        candidate.stop()
-
-
 @pytest.mark.exhaustive
 def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Connected and attached programs of either release work with nodes of either. The level rises only after the last
@@ -357,9 +313,9 @@ def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes, re
     first, second = own_addresses(2)
     old = make.new(release, first, [second])
     new = make.new(release, second, [first])
-    new.use_options(max_feature_level=5)
+    new.use_options(max_feature_level=7)
     start_all([old, new])
-    wait_until_raised(old, new, level=5)
+    wait_until_raised(old, new, level=7)
     new.close()
     new.tree = ROOT
     new.use_options(max_feature_level=EARLIER_LEVELS[release], election_timeout=5)  # so that the old node leads
@@ -514,7 +470,7 @@ def test_a_new_cluster_keeps_the_way_back_open(make: Nodes, release: str, tmp_pa
 
 @pytest.mark.exhaustive
 def test_the_way_back_under_load(make: Nodes) -> None:
-    """With `max_feature_level=7`, a cluster is upgraded and rolled back node by node, while all its nodes write."""
+    """With `max_feature_level=8`, a cluster is upgraded and rolled back node by node, while all its nodes write."""
     nodes = make.cluster(own_addresses(3))
     with Load(nodes) as load:
         for tree in (ROOT, old_release.sources(PREVIOUS)):
@@ -530,30 +486,46 @@ def test_the_way_back_under_load(make: Nodes) -> None:
     assert load.incremented <= found["sum"] <= load.incremented + load.doubtful
 
 
-@pytest.mark.exhaustive
-def test_a_cluster_below_level_7_is_upgraded_node_by_node(make: Nodes) -> None:
-    """Under a leader of 1.3.3 that keeps level 5, an upgraded follower reads, but is not ready and refuses writes. It
-    says to transfer the leadership. As soon as an upgraded node leads, all nodes write."""
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("held_by", ["an option", "a program"])
+def test_an_unfinished_upgrade_to_the_previous_release_is_not_cut_short(make: Nodes, held_by: str) -> None:
+    """Level 8 renames the locks of sub-dicts, so it must not come while a program of 1.3.3 holds one. An upgraded node
+    of a cluster at level 7 reads, but is not ready, and its writes say what to finish. Even as the leader, it leaves
+    the level alone, and the others go on writing. Once nothing holds the level, all nodes write."""
+    make.secret = SECRET
     addresses = own_addresses(3)
     nodes = [make.new(PREVIOUS, own, set(addresses) - {own}) for own in addresses]
-    for node in nodes:
-        node.use_options(max_feature_level=5)
+    upgraded, holder, other = nodes
+    for node in (upgraded, holder):
+        node.use_options(max_feature_level=7)
     start_all(nodes)
-    old_leader = leader(nodes)
-    upgraded = next(node for node in nodes if node is not old_leader)
-    upgraded.close()
-    upgraded.use_options()
-    upgraded.tree = ROOT
-    upgraded.start()
-    old_leader.do("set", "k", 1)
-    assert upgraded.do("get", "k", linearizable=True) == 1
-    assert not upgraded.do("wait_ready", 0.5)
-    with pytest.raises(Refused, match=r"NotCommitted: .*needs feature level 7.*has level 5.*transfer the leadership"):
-        upgraded.do("set", "k", 2, timeout=0.5)
+    with ExitStack() as program:
+        why = "has max_feature_level=7"
+        if held_by == "a program":
+            why = "serves programs that run replidict 1.3.3"
+            holder.close()
+            holder.use_options()
+            start_all([holder])
+            evaluate = program.enter_context(old_program("connect", holder.address, release="1.3.3"))
+            assert evaluate("(lock := d.sub('a/').lock('x')).acquire()") == "True"
+        upgraded.close()
+        upgraded.use_options()
+        upgraded.tree = ROOT
+        upgraded.start()
 
-    old_leader.do("transfer_leadership", upgraded.address)
+        refusal = rf"needs feature level 8.*has level 7.*2\.0\.0 is not finished: {holder.address} {why}"
+        for count, leading in enumerate((other, upgraded), 1):
+            wait_until(lambda: other.call("transfer_leadership", leading.address).ok, "it leads")  # noqa: B023
+            assert other.do("increment", "k") == upgraded.do("get", "k", linearizable=True) == count
+            assert not upgraded.do("wait_ready", 0.5)
+            with pytest.raises(Refused, match=f"NotCommitted: .*{refusal}"):
+                upgraded.do("set", "k", 0, timeout=0.5)
+
+    holder.close()
+    holder.use_options()
+    start_all(nodes)
     assert upgraded.do("wait_ready", 60)
-    assert [node.do("increment", "k") for node in nodes] == [2, 3, 4]
+    assert [node.do("increment", "k") for node in nodes] == [3, 4, 5]
     wait_until_raised(*nodes, level=OLDEST.level)
     wait_for_equal_digests(nodes)
 
@@ -568,7 +540,7 @@ def file_hashes(path: Path) -> dict[str, str]:
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("release", "kill"),
-    [("0.1.0", True), ("0.6.0", True), (PREVIOUS, True), (PREVIOUS, False)],
+    [("0.1.0", True), ("0.6.0", True), ("1.3.3", True), (PREVIOUS, True), (PREVIOUS, False)],
 )
 def test_a_downgrade_is_refused(make: Nodes, kill: bool, release: str) -> None:
     """An old release refuses to open a directory after the feature level was raised. The error says why, and the files

@@ -66,11 +66,11 @@ def test_a_program_holds_the_level_of_a_node_that_it_shares(path):
 
 @SHARES
 def test_a_program_of_the_previous_release_may_have_a_lower_limit(path):
-    """Release 1.3.3 allows `max_feature_level=5`. Such a program can share a node, and holds its level at 7."""
-    attach = msg.Attach(msg.VERSION, OLDEST.version, os.getpid(), level=OLDEST.level, max_feature_level=5)
+    """Release 2.0.0 allows `max_feature_level=7`. Such a program can share a node, and holds its level at 8."""
+    attach = msg.Attach(msg.VERSION, OLDEST.version, os.getpid(), level=OLDEST.level, max_feature_level=7)
     with ReplicatedDict(path, share=True) as d, unix.call(path) as old:
         assert unix.ask(old, msg.encode(attach), 60)
-        wait_until(lambda: "has max_feature_level=7" in str(d.status().level_waits_for), "the level is held")
+        wait_until(lambda: "has max_feature_level=8" in str(d.status().level_waits_for), "the level is held")
         d["k"] = 3
 
 

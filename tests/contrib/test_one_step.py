@@ -215,7 +215,7 @@ def test_pages_evict_no_session_of_a_subclass(d, subclass_of):
 
 
 def test_a_tombstone_keeps_no_outdated_copy(d):
-    """A worker of 1.3.3 ignores the tombstone, and may cache the session again. A refused save removes that copy."""
+    """A program that ignores the tombstone may cache the session again. A refused save removes that copy."""
     cache = django_cache(d)
     cache.delete(COPY)
     d[cache.make_and_validate_key(COPY)] = {"cart": 1}

@@ -148,7 +148,7 @@ def test_three_machines(tmp_path: Path) -> None:
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("begins", ["empty", "with peers"])
 def test_pods_replace_a_lost_volume(tmp_path: Path, begins: str) -> None:
-    """With the arguments of kubernetes.yaml, pods create a cluster, or take over one that 1.3.3 has created with
+    """With the arguments of kubernetes.yaml, pods create a cluster, or take over one that 2.0.0 has created with
     `--peer`. A pod that then loses its volume becomes a voter again, with all data, and without manual steps.
     """
     run_in_namespaces(

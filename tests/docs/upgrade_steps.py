@@ -16,26 +16,8 @@ class Step(NamedTuple):
     new: str
 
 
-STEPS = {
-    "1.3.3": [
-        Step(
-            "Flask-Caching needs `CACHE_TYPE",
-            "docs/guides/cachelib.md",
-            '"replidict.contrib.cachelib.ReplidictCache"',
-            '"replidict.contrib.flask_caching.ReplidictCache"',
-        ),
-        Step(
-            "waits for every listed node",
-            "docs/guides/errors.md",
-            "  # c never starts\n",
-            '\nwith ReplicatedDict("data/n3", address=c, peers=[a, b]) as d3:\n    d3.wait_ready()\n',
-        ),
-        Step("One counter numbers the jobs of all queues", "docs/guides/queues.md", "\n1 dog.jpg", "\n2 dog.jpg"),
-        Step("One counter numbers the jobs of all queues", "docs/guides/queues.md", "\n1 1\n", "\n4 4\n"),
-        Step("A stream's numbers go on after `destroy`", "replidict/api/streams.py", "(1, None, 1)", "(1, None, 2)"),
-        Step("need not begin at 1", "replidict/api/queues.py", "(1, None, 1)", "(1, None, 2)"),
-    ],
-}
+STEPS: dict[str, list[Step]] = {}
+"""The steps for each release."""
 
 
 def upgraded_examples(folder: Path) -> Path:

@@ -10,7 +10,7 @@ import replidict
 from replidict.fsm import commands as cmd
 from replidict.fsm.size.total import size_of
 from replidict.fsm.values.codec import encode
-from replidict.version import LEVEL, OLDEST
+from replidict.version import LEVEL
 from tests.support.random_logs import THEMES, RandomLog, random_log, replayed_by
 from tests.support.replaying import lower_limits
 from tests.support.state_machine import NONCE, apply_next, reloaded
@@ -57,7 +57,7 @@ def is_refusal(outcome):
 def test_any_entry_can_be_applied(seed):
     """A refusal changes nothing, and a machine that is stored and loaded stays identical to one that never stops."""
     random = Random(seed)
-    log = RandomLog(seed, level=random.randint(OLDEST.level, LEVEL))
+    log = RandomLog(seed, level=random.randint(7, LEVEL))
     machine = log.machine
     restarted = reloaded(machine)
     for command, outcome in log.entries(100):

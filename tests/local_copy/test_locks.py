@@ -137,8 +137,8 @@ def test_a_request_that_is_refused_for_its_lease_ends_that_lease(process):
 def test_a_cluster_that_can_not_grant_leases_fails_the_request(process, monkeypatch):
     """The caller gets the reason, and doesn't ask again for ever."""
     for kind in (cmd.OpenLease, cmd.Acquire):
-        monkeypatch.setattr(kind, "level", 8)
-    monkeypatch.setattr(process.proposals, "_level", SimpleNamespace(current=7, refusal=lambda level: "too old"))
+        monkeypatch.setattr(kind, "level", 9)
+    monkeypatch.setattr(process.proposals, "_level", SimpleNamespace(current=8, refusal=lambda level: "too old"))
     assert str(process.answered().error) == "too old"
 
 

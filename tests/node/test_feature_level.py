@@ -148,9 +148,9 @@ def test_one_founder_with_a_limit_keeps_the_level_down(tmp_path: Path, monkeypat
 
 @pytest.mark.slow
 def test_below_the_oldest_level_every_call_that_writes_names_the_level(tmp_path, monkeypatch, caplog) -> None:
-    """While a leader keeps the cluster below level 7, a node is not ready, and doesn't blame the majority."""
+    """While a leader keeps the cluster below level 8, a node is not ready, and doesn't blame the majority."""
     monkeypatch.setattr(feature_level.FeatureLevel, "_highest_possible", lambda self: 5)
-    why = "needs feature level 7, and the cluster has level 5"
+    why = "needs feature level 8, and the cluster has level 5"
     with ReplicatedDict(tmp_path) as d:
         assert not d.wait_ready(0.01)
         with pytest.raises(NotCommitted, match=why):
@@ -162,8 +162,8 @@ def test_below_the_oldest_level_every_call_that_writes_names_the_level(tmp_path,
 def test_a_limit_that_can_not_be_kept_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """A `max_feature_level` below that of the oldest supported release is refused. If the cluster's level is already
     higher than the option, the node logs a warning."""
-    with pytest.raises(ValueError, match=f"max_feature_level=6.*at least {OLDEST.level}"):
-        Options(max_feature_level=6)
+    with pytest.raises(ValueError, match=r"max_feature_level=7.*at least 8.*Finish the upgrade to level 8 first"):
+        Options(max_feature_level=7)
     ReplicatedDict(tmp_path).close()
     with ReplicatedDict(tmp_path, options=Options(max_feature_level=OLDEST.level)):
         wait_until(lambda: f"max_feature_level={OLDEST.level} has no effect" in caplog.text, "the node has warned")
@@ -199,7 +199,7 @@ def test_the_first_release_is_refused_in_words_that_it_reads() -> None:
     tag, code, text = msgspec.msgpack.decode(called.take()[4:])
     assert (tag, code) == (3, "version")
     assert text == (
-        f"{LOW} runs replidict 0.1.0, and replidict {THIS.version} works only with 1.3.3 and later: upgrade it"
+        f"{LOW} runs replidict 0.1.0, and replidict {THIS.version} works only with 2.0.0 and later: upgrade it"
     )
 
 

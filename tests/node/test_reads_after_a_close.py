@@ -237,7 +237,7 @@ import os, sys
 from replidict import ReplicatedDict, __version__
 path, address, peer, ending = sys.argv[1:]
 d = ReplicatedDict(path, address=address, peers=[peer], timeout=60)
-assert __version__ == "1.3.3" and d.wait_ready(60) and d["k"] == "new"
+assert __version__ == "2.0.0" and d.wait_ready(60) and d["k"] == "new"
 if ending == "close":
     d.close()
 os._exit(0)
@@ -245,14 +245,14 @@ os._exit(0)
 
 
 @pytest.fixture
-def at_level_7(monkeypatch):
-    """Keeps the cluster at the level of 1.3.3."""
-    monkeypatch.setattr("replidict.node.feature_level.FeatureLevel._highest_possible", lambda self: 7)
+def at_level_8(monkeypatch):
+    """Keeps the cluster at the level of 2.0.0."""
+    monkeypatch.setattr("replidict.node.feature_level.FeatureLevel._highest_possible", lambda self: 8)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("ending", "expected"), [("close", "new"), ("power cut", REFUSED)])
-def test_a_run_of_an_earlier_release_in_between(at_level_7, pair, ending, expected):
+def test_a_run_of_an_earlier_release_in_between(at_level_8, pair, ending, expected):
     """That run shows more, and its change of the file `last-run` is lost. The record of the close doesn't count."""
     follower = pair.follower
     path = pair.path(follower)
@@ -260,7 +260,7 @@ def test_a_run_of_an_earlier_release_in_between(at_level_7, pair, ending, expect
     record = (path / last_run.NAME).read_bytes()
     lose_unsynced = as_unsynced(path)
     arguments = [path, follower.status().address, pair.leader.status().address, ending]
-    subprocess.run([sys.executable, "-c", EARLIER_RUN, *arguments], cwd=sources("1.3.3"), check=True, timeout=120)
+    subprocess.run([sys.executable, "-c", EARLIER_RUN, *arguments], cwd=sources("2.0.0"), check=True, timeout=120)
     pair.leader.close()
     (path / last_run.NAME).write_bytes(record)
     if ending == "power cut":

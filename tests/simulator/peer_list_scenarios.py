@@ -5,10 +5,9 @@ from collections.abc import Callable
 from contextlib import closing
 from functools import wraps
 
-from replidict.messages.peer_messages import AddMember, AppendEntries, RemoveMember, RequestVote
+from replidict.messages.peer_messages import AddMember, AppendEntries, RemoveMember
 from replidict.raft.configurations import MemberSet
 from replidict.testing.simulator.loop import Violation
-from replidict.version import OLDEST, THIS
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.hosts import PeerHost, PeerSite
 from tests.simulator.member_scenarios import complete_change, request_change
@@ -192,25 +191,6 @@ def a_claim_is_not_enough(cluster: Cluster, hosts: list[PeerHost]) -> None:
     first, _, member = _upgraded(cluster, hosts)
     member.crash()
     _claim(cluster, first, member.address)
-
-
-@with_peers
-def an_emptied_node_waits_for_an_upgraded_leader(cluster: Cluster, hosts: list[PeerHost]) -> None:
-    """Its request would reach the leader without `in_place`."""
-    for host in hosts:
-        host.machine.release = OLDEST
-    first, second, emptied = _upgraded(cluster, hosts)
-    for host in (second, emptied):
-        host.machine.release = THIS
-    second.crash()
-    cluster.network.filter = lambda sender, _, message: sender == first.address or type(message) is not RequestVote
-    second.start()
-    _write(cluster, second, "upgraded")
-    emptied.wipe()
-    _wait(cluster, 3.0)
-    emptied.site.hosts.pop(first.address)  # only the upgraded member answers, as if the leader listed no addresses
-    emptied.start()
-    _stays_empty(cluster, emptied, f"the leader {first.address} runs replidict {OLDEST.version}")
 
 
 # -- a directory that returns -----------------------------------------------------------------------------------------

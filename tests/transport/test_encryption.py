@@ -172,7 +172,7 @@ def test_plain_text_can_not_be_slipped_in_before_tls(to, extra):
 def test_tls_mode_takes_no_member_without_tls(certificates):
     """A node with certificates refuses a member's unencrypted `Hello`, even if that claims the mode "tls"."""
     called = End(LOW, certificates.security("tls"))
-    called.receive(frame(encode(Hello("replidict", 1, "tls", "c1", "x", HIGH, bytes(32), 7, "1.3.3"))))
+    called.receive(frame(encode(Hello("replidict", 1, "tls", "c1", "x", HIGH, bytes(32), 8, "2.0.0"))))
     assert called.code == "mode"
 
 

@@ -275,7 +275,7 @@ class Newcomer:
         if hosts:
             yield from self._join(hosts)
         else:
-            self.waiting_for = _describe_unexpected(self._address, members)
+            self.waiting_for = _describe_unexpected(self._address, next(iter(members)))
 
     def _join(self, members: list[str]) -> Round:
         """Ask one member to admit this node, and enter the cluster if it does. Each attempt asks the next member,
@@ -365,15 +365,12 @@ def _lists_address(member: NodeReport, address: str) -> bool:
     return any(is_same(address, known) for known in member.known)
 
 
-def _describe_unexpected(own_address: str, members: Mapping[str, NodeReport]) -> str:
+def _describe_unexpected(own_address: str, member: str) -> str:
     """Return, as the end of a sentence, what a node with `peers=` waits for if no member lists its address."""
-    for address, report in members.items():
-        if report.known:
-            return (
-                f"an operator, because {not_a_member(own_address, address)}. If {address} is in peers= by mistake, "
-                "correct the list"
-            )
-    return f"an upgrade of {_listing(list(members))}, because replidict 1.3.3 can't admit a node with peers="
+    return (
+        f"an operator, because {not_a_member(own_address, member)}. If {member} is in peers= by mistake, correct the "
+        "list"
+    )
 
 
 def addresses_known_to(answers: Iterable[NodeReport | str]) -> set[str]:

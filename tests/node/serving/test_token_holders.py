@@ -82,9 +82,9 @@ def test_no_query_of_a_token_falls_through(d, monkeypatch):
 def test_an_operation_above_the_feature_level_does_not_reach_the_log(tmp_path, monkeypatch):
     """A member of an earlier release would stop at it. The rest of its batch is applied."""
     [address] = free_addresses(1)
-    options = dataclasses.replace(QUICK, max_feature_level=7)
+    options = dataclasses.replace(QUICK, max_feature_level=8)
     for kind in (cmd.SetQuota, cmd.DatedPut):
-        monkeypatch.setattr(kind, "level", 8)
+        monkeypatch.setattr(kind, "level", 9)
     put = cmd.Put(encode_key("own/a"), encode(1))
     too_new = [
         cmd.SetQuota("own/", 1, False),
@@ -95,7 +95,7 @@ def test_an_operation_above_the_feature_level_does_not_reach_the_log(tmp_path, m
         holder_of(node, node.create_token("app", write="own/")) as holder,
     ):
         holder.connect(EVERYTHING).open_session()
-        refusal = "NotCommitted: the cluster has not reached feature level 8"
+        refusal = "NotCommitted: the cluster has not reached feature level 9"
         assert holder.write(*too_new, put) == [refusal, refusal, 1]
 
 

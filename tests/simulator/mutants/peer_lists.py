@@ -104,12 +104,6 @@ def the_new_node_must_answer() -> Replacements:
     yield Callbacks, "obstacle", lambda self, address, node_id: None
 
 
-@mutant("reconfiguration 7", scenario=scenarios.an_emptied_node_waits_for_an_upgraded_leader)
-def ask_no_old_leader_for_a_place() -> Replacements:
-    """A leader of 1.3.3 is asked, which would admit a node that was removed."""
-    yield Reconfiguration, "_leader_is_too_old", lambda self, change: None
-
-
 # -- a directory that returns -----------------------------------------------------------------------------------------
 
 
