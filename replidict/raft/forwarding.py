@@ -33,10 +33,24 @@ class Forwarding:
         self._state = state
         self._outbox = outbox
         self._elections = elections
-        self._propose = propose
+        self._append = propose
+        self._propose = propose  # replaced while commands are held, so that a usual write needs no check
+        self._held: dict[bytes, None] = {}  # in order, and each only once, although it may be resent
         self._refusals = 0  # how many forwarded commands were refused
         self._max_bytes = state.options.max_frame_bytes - BESIDE_COMMAND
         self.has_room = state.has_room
+
+    def hold(self) -> None:
+        """As the leader, keep the programs' commands out of the log until `release` (see `node.first_majority`)."""
+        self._propose = self._held.setdefault
+
+    def release(self) -> None:
+        """Append the commands that were held. If another node leads by now, their senders resend them (rule 2)."""
+        self._propose = self._append
+        if self._state.is_leader:
+            for command in self._held:
+                self._append(command)
+        self._held.clear()
 
     def route(self) -> object:
         """Return a value that identifies the current connection to the leader, or None if there is none.

@@ -134,6 +134,8 @@ class Pins(msgspec.Struct, frozen=True, array_like=True):
     """The ids of the founders on which this node's history has counted, by name (see `raft.roster`)."""
     witnesses: list[str] = []
     """The members that know another node at this founder's address."""
+    awaits_voters: bool = False
+    """Whether the cluster was restored or recovered, and a majority has yet to vote (see `node.first_majority`)."""
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):

@@ -1,0 +1,69 @@
+"""Holds back the writes of a restored or recovered cluster until a majority of its nodes has voted once.
+
+Such a cluster begins with one voter. If that node confirmed writes, they would be on one disk, and the old cluster's
+nodes could still come back as a majority, and confirm other writes.
+
+Rules:
+
+1. The rule binds only a node with `peers=` or `discover=`. Without them, the node runs alone.
+2. With `discover=`, the majority is that of `voter_count`. With `peers=`, it is that of the members that want a vote,
+   which at first are the listed nodes. So members that are removed or made read replicas don't count.
+3. The wait is stored, and ends for good with the first committed configuration that has so many voters.
+4. A node that joins during the wait takes part in it, because it may become the leader before the wait ends.
+5. The leader holds the commands of all programs, but appends its own. A program's first command requests a session, so
+   its writes are not even sent, and raise `NotCommitted`.
+6. No learner is promoted until a majority has caught up. So the first node can still run alone if too few others come.
+"""
+
+from replidict.node.environment import MemberSettings
+from replidict.raft.engine import Engine
+
+
+class FirstMajority:
+    """Keeps `RaftState.voters_needed` up to date, and holds or releases the programs' commands to match."""
+
+    def __init__(self, engine: Engine, settings: MemberSettings) -> None:
+        self._state = engine.state
+        self._forwarding = engine.forwarding
+        self._member = engine.state.store.member
+        self._settings = settings
+        if settings.finds_others and self._member.is_newly_restored:
+            self._member.set_awaits_voters(True)
+        self.step()
+
+    def step(self) -> None:
+        """End the wait if enough nodes vote."""
+        if not self._member.pins.awaits_voters:
+            return
+        state = self._state
+        voters = len(state.committed_members.voters)
+        majority = self._count_wanted() // 2 + 1
+        runs_alone = voters == 1 and not self._settings.finds_others  # it may get its argument back later
+        if voters >= majority and not runs_alone:
+            self._member.set_awaits_voters(False)
+            state.voters_needed = 0
+            self._forwarding.release()
+        elif self._settings.finds_others:
+            state.voters_needed = majority
+            self._forwarding.hold()
+
+    def _count_wanted(self) -> int:
+        """Return how many voters the cluster is meant to have (rule 2)."""
+        if self._settings.voter_count:
+            return self._settings.voter_count
+        if self._member.is_newly_restored:  # the listed nodes have yet to be added
+            return len(self._settings.given_peers)
+        members = self._state.committed_members
+        return len(members.voters | members.promotable)
+
+    @property
+    def waiting_for(self) -> str | None:
+        """What the cluster is waiting for, worded for `Status.waiting_for`, or None. Thread-safe."""
+        needed = self._state.voters_needed
+        if not needed:
+            return None
+        argument = "discover= (--discover)" if self._settings.voter_count else "peers= (--peer)"
+        return (
+            f"more nodes, because its dict was restored or recovered, and takes no write until {needed} nodes vote. "
+            f"Start the others with empty directories. To run the restored node alone, start it without {argument}"
+        )
