@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from replidict.calls.answers import answer_to, row_of
-from replidict.fsm.access.arguments import RANGES_MAX
+from replidict.fsm.access.arguments import RANGES_MAX, TOO_MANY_RANGES
 from replidict.fsm.access.guard import QUERY_KEYS_MAX, TOO_MANY_KEYS, as_seen_by
 from replidict.fsm.access.rights import Access, Touch
 from replidict.fsm.access.touches import key_touch, nothing, only_trusted
@@ -66,7 +66,7 @@ def check_query(access: Access, query: q.Query) -> None:
         if type(value) is int and not 0 <= value < 2**63:
             raise ValueError(f"the {field} of {type(query).__name__} is out of range: it must be from 0 to 2**63 - 1")
     if isinstance(query, q.Find) and query.expected is not None and len(query.expected.ranges) > RANGES_MAX:
-        raise ValueError(f"with a token, a transaction may read at most {RANGES_MAX:,} prefixes or pages")
+        raise ValueError(TOO_MANY_RANGES)
 
 
 def answer_for(access: Access, copy: DictCopy, query: q.Query) -> Answer:

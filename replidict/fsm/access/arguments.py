@@ -14,6 +14,10 @@ from replidict.fsm.values.equality import Malformed
 RANGES_MAX = 1000
 """How many prefixes or pages a transaction may have read."""
 
+TOO_MANY_RANGES = (
+    f"with a token, a transaction may read at most {RANGES_MAX:,} prefixes or pages: scan a shorter prefix once instead"
+)
+
 _DEFAULT_RANGE = range(2**63)
 _POSITIVE = range(1, 2**63)
 _DURATIONS = range(2**62)
@@ -35,7 +39,6 @@ _LENGTHS = {
     "unique": _TEXT_LENGTHS[1:],
     "prefix": range(1, 2001),
     "numbers": range(PER_ENTRY_MAX + 1),
-    "ranges": range(RANGES_MAX + 1),
 }
 
 
@@ -45,6 +48,8 @@ def check_arguments(part: cmd.Part) -> None:
         for write in part.writes:
             if type(write) is cmd.Expiring and type(write.operation) is not cmd.Put:
                 raise Malformed("a write within a transaction can't have a condition of its own")
+    if isinstance(part, cmd.TransactUnder) and len(part.ranges) > RANGES_MAX:
+        raise Malformed(TOO_MANY_RANGES)
     for field in part.__struct_fields__:
         value = getattr(part, field)
         if type(value) in (int, str, list) and not _is_within_limits(part, field, value):
