@@ -35,6 +35,8 @@ def describe_command(command: bytes) -> str:
             return f"the feature level is {level}"
         case cmd.SetLimits(members=members):
             return f"the dict may grow to {size(min(members.values()))}" if members else "the dict has no size limit"
+        case cmd.Resume(milliseconds=milliseconds, skipped_ms=skipped_ms):
+            return f"the cluster's clock shows {milliseconds / 1000:.3f} s, after {skipped_ms / 1000:.3f} s of downtime"
         case cmd.Tick(milliseconds=milliseconds):
             return f"the cluster's clock shows {milliseconds / 1000:.3f} s"
 

@@ -113,7 +113,7 @@ the first release that has it is published, and never changes afterwards."""
 
 COMMANDS = {
     cmd.NoOp: 1, cmd.OpenSession: 1, cmd.Batch: 1, cmd.Configuration: 1, cmd.Tick: 2, cmd.TimedBatch: 2,
-    cmd.AutopilotConfiguration: 4, cmd.BeginTerm: 5, cmd.SetLimits: 5, cmd.OpenTokenSession: 5,
+    cmd.AutopilotConfiguration: 4, cmd.BeginTerm: 5, cmd.SetLimits: 5, cmd.OpenTokenSession: 5, cmd.Resume: 9,
 }  # fmt: skip
 """The level of each command, except for `RaiseLevel`, which may be proposed at any level."""
 

@@ -657,11 +657,23 @@ def test_every_change_to_a_queue_or_stream_needs_the_right_to_write(machine):
         cmd.SetJobError(queue, 1, 1, "error"),
         cmd.RetryJob(queue, 1),
         cmd.CancelJob(queue, 1),
+        cmd.RemoveJob(queue, "name"),
+        cmd.Transact([], [cmd.RemoveJob(queue, 1)]),
         cmd.AdoptEntries(queue, True),
         cmd.DestroyEntries(queue, True, [1], None),
         cmd.Transact([], [cmd.ImportJob(queue, 1, 0, 0, 0, False, None, None)]),
     ):
         assert is_denied(*session(operation)), operation
+
+
+def test_the_error_for_too_many_scans_names_the_limit(machine):
+    """A transaction may have read 1,000 ranges, and no more."""
+    session = Session(machine)
+    ranges = [(KeyRange(f"own/{number}/"), 0, 0) for number in range(1001)]
+    [revision] = session(cmd.TransactUnder([], [put("own/k")], ranges=ranges[:-1], read_at=0))
+    [refusal] = session(cmd.TransactUnder([], [put("own/k")], ranges=ranges, read_at=0))
+    assert revision == machine.revision
+    assert "at most 1,000 prefixes or pages" in refusal
 
 
 def test_keys_that_are_not_strings_need_the_right_to_write_everything():

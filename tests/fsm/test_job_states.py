@@ -129,6 +129,7 @@ def test_the_backoff_after_any_number_of_attempts_needs_little_memory():
     ("operation", "reason"),
     [
         (cmd.CancelJob(Q, 1), REMOVED),
+        (transaction(writes=[cmd.RemoveJob(Q, 1)]), REMOVED),
         (cmd.Clear(), REMOVED),
         (put(key_of(Q, 1), "new"), OVERWRITTEN),
         (PUT, TOO_SLOW),
@@ -270,6 +271,52 @@ def test_entries_share_the_fate_of_their_transaction():
     assert cmd.Fenced("lock", 1, transaction(PUT)).needed_level() == 4
 
 
+def test_a_name_removes_all_jobs_that_have_it_and_have_not_failed():
+    """A failed job has given up its name. After a retry, two jobs may share one."""
+    log = new_log(9)
+    for _ in range(2):
+        perform(log.machine, unique("a"), take(1), cmd.EndAttempt(1, 0, "no", fail=True))
+    perform(log.machine, unique("a"), unique("b"), cmd.RetryJob(Q, 2))
+    assert [log.perform(cmd.RemoveJob(Q, "a")) for _ in range(2)] == [True, False]
+    assert list(log.map) == [key_of(Q, 1), key_of(Q, 4)]
+
+
+def test_a_transaction_removes_jobs_before_it_adds_its_own():
+    """It replaces a named job in one revision. If it has a conflict, the job stays."""
+    log = new_log(9)
+    log.perform(unique("a"))
+    writes = [cmd.Enqueue(unique("a")), cmd.RemoveJob(Q, "a"), cmd.RemoveJob(Q, 1)]
+    assert log.perform(transaction(writes=writes, checks=[(encode_key("k"), 1)])) == [encode_key("k")]
+    assert list(log.map) == [key_of(Q, 1)]
+    assert log.perform(transaction(writes=writes)) == 2
+    assert list(log.map) == [key_of(Q, 2)]
+
+
+def test_a_number_removes_an_imported_job_but_none_of_another_queue():
+    """An entry counts before its queue exists. A number of 17 digits must not spell the key of a nested queue."""
+    log = new_log(9)
+    perform(log.machine, put(key_of(Q, 7), "imported"), cmd.PutJob(Q + "1", VALUE, 0, 0))
+    assert [log.perform(cmd.RemoveJob(Q, number)) for number in (7, 10**16 + 1)] == [True, False]
+    assert list(log.map) == [key_of(Q + "1", 1)]
+
+
+def test_a_downtime_ends_delays_and_ttls_but_spares_leases_and_time_limits():
+    """After a `Resume`, whoever holds a lease or a job has exactly the time that was left, also after a restart."""
+    log = new_log(9)
+    leased = cmd.Expiring(put("leased", 1), None, 2)
+    perform(log.machine, cmd.OpenLease(2, 900), leased, cmd.Expiring(put("mortal", 1), 900, None))
+    perform(log.machine, PUT, take(1, limit_ms=500), cmd.PutJob(Q, VALUE, 0, 900))
+    log.tick(100)
+    apply_next(log.machine, cmd.encode(cmd.Resume(5100, skipped_ms=5000)))
+    assert "mortal" not in log.map
+    for now, first_state in ((5499, "running"), (5500, "waiting"), (5899, "waiting")):
+        log.tick(now)
+        assert [state for state, _, _ in jobs(log)] == [first_state, "waiting"]
+        assert "leased" in log.map
+    log.tick(5900)
+    assert "leased" not in log.map
+
+
 def test_a_prefix_is_a_queue_or_a_stream():
     """An operation for the other kind is refused, and changes nothing, even after a restart."""
     log = new_log(5)
@@ -277,6 +324,7 @@ def test_a_prefix_is_a_queue_or_a_stream():
     log.reload()
     for_jobs = [PUT, take(1), cmd.RetryJob(Q, 1), cmd.CancelJob(Q, 1), cmd.DestroyEntries(Q, True, [1], 1)]
     for_jobs += [transaction(PUT, writes=[put("k", 1)])]
+    for_jobs += [cmd.RemoveJob(Q, "name"), transaction(writes=[put("k", 1), cmd.RemoveJob(Q, 1)])]
     for_jobs += [transaction(writes=[put("k", 1), cmd.ImportJob(Q, 1, 0, 0, 0, False, None, None)])]
     for operation in for_jobs:
         assert "a stream, not a queue" in log.perform(operation)

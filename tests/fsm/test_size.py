@@ -33,6 +33,7 @@ _entries = st.one_of(
     st.builds(cmd.PutJob, st.just("q/"), _values, st.integers(0, 1), st.sampled_from([0, 50])),
     st.builds(cmd.PutUniqueJob, st.just("q/"), _values, st.just(0), st.just(0), _names),
 )
+_removals = st.builds(cmd.RemoveJob, st.just("q/"), _names | st.integers(1, 2))
 _imports = st.builds(
     lambda number, value, unique: [
         cmd.Put(encode_key(key_of("q/", number)), value),
@@ -55,6 +56,7 @@ _writes = st.one_of(
     st.builds(cmd.RewriteExisting, _keys, _values),
     st.builds(cmd.Expiring, _puts, _ttls, st.none()),
     st.builds(cmd.Enqueue, _entries),
+    _removals,
 )
 _checks = st.lists(st.tuples(_keys, st.none()), max_size=1)
 _growing: st.SearchStrategy[cmd.Operation] = st.one_of(
@@ -81,6 +83,7 @@ _others: st.SearchStrategy[cmd.Operation] = st.one_of(
     st.builds(cmd.FinishJob, _keys, _requests),
     st.builds(cmd.RetryJob, st.just("q/"), st.integers(1, 2)),
     st.builds(cmd.CancelJob, st.just("q/"), st.integers(1, 2)),
+    _removals,
     st.builds(cmd.EndLeases, st.just([LEASE])),
 )
 _histories = st.lists(st.one_of(_entries, _growing, _others), min_size=4, max_size=14)

@@ -17,6 +17,8 @@ def needed(command: bytes) -> int:
             return level
         case cmd.Batch(operations=operations):
             return max((operation.level for operation in operations), default=1)
+        case cmd.Resume():
+            return 9
         case cmd.BeginTerm() | cmd.SetLimits():
             return 5
         case cmd.AutopilotConfiguration():

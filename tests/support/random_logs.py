@@ -98,7 +98,10 @@ class RandomLog(Generator):
         for _ in range(steps):
             self._token_id = choice([None, None, *coordination.tokens.by_id])
             if self._chance(0.15):
-                yield cmd.Tick(coordination.clock.now + choice([0, 1, 5, 10, 30, 1000]))
+                passed_ms = choice([0, 1, 5, 10, 30, 1000])
+                now = coordination.clock.now + passed_ms
+                follows_reboot = self._level >= cmd.RESUME_LEVEL and self._chance(0.1)
+                yield cmd.Resume(now, skipped_ms=passed_ms) if follows_reboot else cmd.Tick(now)
             elif self._chance(0.05):
                 limit = cmd.SetLimits({"node": size_of(self.machine) + choice([1, 2000, 10**6])})
                 yield choice([limit, cmd.NoOp(), cmd.OpenSession(NONCE), cmd.Configuration(["a:1"], [])])

@@ -21,7 +21,7 @@ ADD_NOTHING = frozenset({
     cmd.Delete, cmd.Pop, cmd.PopItem, cmd.Clear, cmd.Remove, cmd.Take, cmd.DeletePrefix,
     cmd.OpenLease, cmd.RenewLeases, cmd.EndLeases, cmd.Acquire, cmd.ReleaseLock, cmd.BreakLock,
     cmd.TakeJob, cmd.TakeLimitedJob, cmd.TakeJobAs, cmd.StartJob, cmd.GiveBackJob, cmd.EndAttempt, cmd.PassJob,
-    cmd.SetJobError, cmd.FinishJob, cmd.RetryJob, cmd.CancelJob, cmd.AdoptEntries, cmd.DestroyEntries,
+    cmd.SetJobError, cmd.FinishJob, cmd.RetryJob, cmd.CancelJob, cmd.RemoveJob, cmd.AdoptEntries, cmd.DestroyEntries,
     cmd.CreateToken, cmd.UpdateToken, cmd.RevokeToken, cmd.RefusedWrite, cmd.CloseSession, cmd.SetQuota,
 })  # fmt: skip
 """The operations that add no keys, values or ttls, so that a full dict never refuses them."""
@@ -149,7 +149,7 @@ class Growth:
 
     def _transact(self, op: cmd.Transact) -> None:
         """Record the changes of a transaction: first those to ordinary keys, and then its jobs and stream entries."""
-        steps = plan_steps(op, self._keys.items)
+        steps = plan_steps(op, self._keys)
         if isinstance(steps, bytes):
             return  # an increment fails, so nothing is written
         for key, encoded, value, expiring, keep_expiry in with_keep_alive(steps):
