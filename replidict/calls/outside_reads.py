@@ -20,6 +20,7 @@ from replidict.fsm.key_range import KeyRange
 from replidict.fsm.outcomes import Item
 from replidict.fsm.transactions import summary
 from replidict.local_copy.dict_copy import DictCopy
+from replidict.messages.queries import Find
 
 
 class OutsideReads:
@@ -57,6 +58,15 @@ class OutsideReads:
             self._add_range(range_of_page(prefix, None, None, reverse=False), items.values(), revision)
         else:
             self.add_whole(revision)
+
+    def can_count(self, prefix: str) -> bool:
+        """Whether the transaction can count the keys with a prefix without its node, as `add_count` needs."""
+        return self._reads.is_local(prefix)
+
+    def add_count(self, prefix: str, count: int) -> None:
+        """Add a count of the keys with a prefix."""
+        reads = self._reads
+        self._repeat(lambda: count == (len(reads.everything(prefix)) if prefix else reads.count([])[0]))
 
     def add_page(
         self, prefix: str, after: str | None, limit: int | None, reverse: bool, page: list[tuple[str, Item]], at: int
@@ -100,7 +110,7 @@ def _revision_in(item: Item | None) -> int | None:
 
 
 class CheckedKeyspace(Keyspace):
-    """A keyspace that adds its listings and scans to the `OutsideReads` of a transaction."""
+    """A keyspace that adds its listings, counts and scans to the `OutsideReads` of a transaction."""
 
     def __init__(self, copy: DictCopy, keyspace: Keyspace, reads: OutsideReads) -> None:
         super().__init__(copy, keyspace.options, keyspace.prefix, keyspace.warned, keyspace.ask)
@@ -111,6 +121,18 @@ class CheckedKeyspace(Keyspace):
         revision, items = self.items_with_revision(values=values)
         self._outside_reads.add_listing(self.prefix, items, revision)
         return items
+
+    @override
+    def count(self) -> int:
+        if self._outside_reads.can_count(self.prefix):
+            count = super().count()
+            self._outside_reads.add_count(self.prefix, count)
+            return count
+        if self.prefix or not self._copy.reads_all:
+            return len(self.items(values=False))  # a number alone can't be checked
+        answer = self.ask(Find([]))
+        self._outside_reads.add_whole(answer.revision)
+        return answer.count
 
     @override
     def pairs(

@@ -13,6 +13,8 @@ from functools import partial
 import pytest
 
 from replidict import ReplicatedDict, TransactionConflict
+from replidict.api.bodies import OpenBody
+from replidict.calls.keyspace import Keyspace
 from tests.support.aio import in_a_loop
 from tests.support.clusters import QUICK, alone, emptied
 from tests.support.concurrency import in_child, in_threads, write_concurrently
@@ -442,6 +444,25 @@ def test_a_body_that_only_reads_may_outlast_a_change(d):
     with d.transaction():
         assert d["a/k"] == len(d.sub("a/")) == d.transact(lambda t: t["a/k"]) == 1
         write_concurrently(d.set, "a/k", 2)
+
+
+@pytest.mark.needs_copy("a read of an uncopied key asks the node", part_will_do=True)
+def test_a_repeated_read_does_not_search_the_stack(d, monkeypatch):
+    """If the transaction has read a key, present or absent, it doesn't matter who reads it again."""
+    d["a/k"] = 1
+    with d.transaction() as t:
+        assert (t["a/k"], d.get("a/absent")) == (1, None)
+        monkeypatch.setattr(OpenBody, "is_caller", lambda self: pytest.fail("searched the stack"))
+        assert (d["a/k"], d.sub("a/")["k"], "a/absent" in d) == (1, 1, False)
+
+
+def test_counting_the_dict_lists_no_keys(d, monkeypatch):
+    """`if d:` in a body costs no more in a large dict."""
+    d.update({"a/k": 1, "b/k": 1})
+    monkeypatch.setattr(Keyspace, "items_with_revision", lambda self, **_: pytest.fail("listed the keys"))
+    assert conflicts(d, partial(bool, d), "new")
+    with d.transaction() as t:
+        assert len(d) == len(t) == 3
 
 
 def test_a_function_runs_again_after_a_stale_read(d):
