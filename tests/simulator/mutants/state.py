@@ -47,8 +47,8 @@ def a_close_is_recorded() -> Replacements:
 def hidden_keys_count_as_shown() -> Replacements:
     """A key that readers saw expire is back after a close."""
 
-    def note_closed(self: LastRun, shown: int | None) -> None:
-        original(self, self._store._machine.applied_index)
+    def note_closed(self: LastRun, shown: int | None, wall_time: float) -> None:
+        original(self, self._store._machine.applied_index, wall_time)
 
     original = LastRun.note_closed
     yield LastRun, "note_closed", note_closed
