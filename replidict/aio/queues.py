@@ -19,7 +19,6 @@ from replidict.api.streams import BaseStream, Entry, EntryReader, RemoteEntryRea
 from replidict.api.transaction import Transaction
 from replidict.api.workers import GRACE, BeforeDone
 from replidict.calls.answers import ask_query
-from replidict.fsm import commands as cmd
 from replidict.local_copy.leases import do_nothing
 from replidict.local_copy.waiting import Steps, Waiter
 from replidict.local_copy.watch_history import Cursor, Interest
@@ -247,7 +246,7 @@ class Job[V = Any](BaseJob[V]):
 
 class Queue[V = Any](BaseQueue[V]):
     """A queue of jobs. Like `replidict.Queue`, but `put`, `get`, `retry`, `cancel` and `destroy` must be awaited,
-    except for `put(value, t)`.
+    except for `put(value, t)` and `cancel(job, t)`.
 
     Example:
         >>> jobs = a.queue("mails/")
@@ -350,11 +349,28 @@ class Queue[V = Any](BaseQueue[V]):
 
     async def retry(self, number: int, *, timeout: Seconds | None = None) -> bool:
         """Make a failed job wait for a worker again. See `replidict.Queue.retry`."""
-        return await self._driver.run(self._change, cmd.RetryJob, number, timeout)
+        return await self._driver.run(self._retry, number, timeout)
 
-    async def cancel(self, number: int, *, timeout: Seconds | None = None) -> bool:
-        """Remove a job, whatever its state. See `replidict.Queue.cancel`."""
-        return await self._driver.run(self._change, cmd.CancelJob, number, timeout)
+    @overload
+    def cancel(
+        self, job: int | str, t: None = None, *, timeout: Seconds | None = None
+    ) -> Coroutine[Any, Any, bool]: ...
+    @overload
+    def cancel(self, job: int | str, t: Transaction[Any, Any]) -> None: ...
+    def cancel(
+        self, job: int | str, t: Transaction[Any, Any] | None = None, *, timeout: Seconds | None = None
+    ) -> Coroutine[Any, Any, bool] | None:
+        """Remove a job: `await jobs.cancel(job)`, or `jobs.cancel(job, t)` with a transaction.
+
+        See `replidict.Queue.cancel`.
+        """
+        if t is not None:
+            self._cancel_with(t, job, timeout)
+            return None
+        return self._cancel_now(job, timeout)
+
+    async def _cancel_now(self, job: int | str, timeout: Seconds | None) -> bool:
+        return await self._driver.run(self._cancel, job, timeout)
 
     def schedule(
         self,

@@ -224,6 +224,8 @@ class TransactionState:
         """The jobs that the commit removes from their queues."""
         self.entries: list[cmd.Append | cmd.PutJob] = []
         """The jobs and stream entries that the commit adds."""
+        self.cancels: dict[cmd.RemoveJob, int] = {}
+        """The jobs that the commit cancels, each with how many `entries` there were at the last such call."""
         self.afterwards: list[Callable[[], object]] = []
         """The functions to call when the transaction has committed or failed."""
         self.cleared = False
@@ -241,11 +243,12 @@ class TransactionState:
     @property
     def has_writes(self) -> bool:
         """Whether there is anything to commit."""
-        return bool(self.writes or self.jobs or self.entries or self.cleared)
+        return bool(self.writes or self.jobs or self.entries or self.cancels or self.cleared)
 
     def written(self) -> list[Hashable]:
-        """Return the keys that the commit writes. The prefix of a queue or stream stands for its new entries."""
-        return [*self.writes, *(decode_key(job.key) for job in self.jobs), *(each.prefix for each in self.entries)]
+        """Return the keys that the commit writes. The prefix of a queue or stream stands for its entries."""
+        prefixes = [entry.prefix for entry in self.entries] + [cancel.prefix for cancel in self.cancels]
+        return [*self.writes, *(decode_key(job.key) for job in self.jobs), *prefixes]
 
     def check_open(self) -> None:
         """Raise `ReplidictError` if the transaction has ended."""
@@ -256,6 +259,17 @@ class TransactionState:
         """Have the commit add a job or a stream entry."""
         self.entries.append(entry)
         self.note_growth(entry.value)
+
+    def cancel(self, removal: cmd.RemoveJob) -> None:
+        """Have the commit remove a job. A name also covers the jobs that the transaction has put so far."""
+        self.cancels[removal] = len(self.entries)
+        self.note_growth(b"")
+
+    def _uncancelled_entries(self) -> Iterator[cmd.Append | cmd.PutJob]:
+        for count_before, entry in enumerate(self.entries):
+            removal = cmd.RemoveJob(entry.prefix, entry.unique) if isinstance(entry, cmd.PutUniqueJob) else None
+            if removal is None or self.cancels.get(removal, 0) <= count_before:
+                yield entry
 
     def note_growth(self, value: bytes) -> None:
         """Note that the body has added a write. Raises `EncodingError` if the transaction has become far too large."""
@@ -311,7 +325,7 @@ class TransactionState:
             checks_of_expiries = [(key, revision) for (key, _, _), revision in expiries.items()]
             commit.checks = [*dict.fromkeys(commit.checks + checks_of_expiries)]
         commit.writes = [*self.jobs, *(operation for own in self.writes.values() for operation in own.operations)]
-        commit.writes += map(cmd.Enqueue, self.entries)
+        commit.writes += [*self.cancels, *map(cmd.Enqueue, self._uncancelled_entries())]
         return commit
 
     def check_outside_reads(self, waiter: Waiter, seconds: float) -> Steps[None]:

@@ -97,7 +97,8 @@ def test_other_calls_that_could_not_be_undone_are_refused(d):
         (d.popitem, "transaction"),
         (lambda: jobs.put("new"), r"`put\(value, t\)`"),
         (lambda: d.stream("log/").append("new"), r"`append\(value, t\)`"),
-        (lambda: jobs.cancel(number), "before or after"),
+        (lambda: jobs.cancel(number), r"`cancel\(job, t\)`"),
+        (lambda: jobs.retry(number), "before or after"),
         (lambda: d.register("k", 2), "before or after"),
         (lambda: d.transact(lambda t: t.set("k", 2)), "Pass t"),
     ]:

@@ -352,7 +352,7 @@ def test_without_a_majority_get_raises_not_committed() -> None:
         lambda d: d.queue(""),
         lambda d: d.queue("q/", ttl=0),
         lambda d: d.queue("q/").put(1, priority=1.5),
-        lambda d: d.queue("q/").put(1, delay=-1),
+        lambda d: d.queue("q/").put(1, delay=float("nan")),
         lambda d: d.stream("s/", keep=0),
         lambda d: d.stream("s/").follow(after=-1),
         lambda d: d.stream("s/").read(limit=-1),
