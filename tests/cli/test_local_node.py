@@ -49,7 +49,7 @@ def test_a_stopped_node_runs_only_for_the_command(stopped, monkeypatch):
     possible."""
     monkeypatch.chdir(stopped.parent)
     stdout_of("d", "set", "k", "new")
-    assert level_of(stopped) == 7
+    assert level_of(stopped) == 8
     with ReplicatedDict(stopped) as d:
         assert d["k"] == "new"
 

@@ -24,6 +24,7 @@ def nodes(tmp_path: Path) -> Iterator[list[Process]]:
     for node in nodes:
         node.tree = old_release.sources(old_release.PREVIOUS)
         node.protect(SECRET)
+        node.wait_for_programs(0)
     yield nodes
     for node in nodes:
         node.kill()
