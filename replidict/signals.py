@@ -8,10 +8,11 @@ these functions before it drops or wraps an exception.
 import signal
 import sys
 from contextlib import suppress
+from inspect import CO_VARARGS
 from itertools import pairwise
 from traceback import walk_tb
 from types import FrameType
-from typing import Any, Final, override
+from typing import Any, override
 
 
 def from_signal(error: BaseException | None) -> BaseException | None:
@@ -41,7 +42,7 @@ def is_handler(frame: FrameType, caller: FrameType) -> bool:
 def arguments_of(frame: FrameType) -> list[Any] | None:
     """Return the positional arguments of a frame, or None if it has deleted those that it doesn't use."""
     code = frame.f_code
-    has_varargs = bool(code.co_flags & _CO_VARARGS)
+    has_varargs = bool(code.co_flags & CO_VARARGS)
     argument_count = code.co_argcount + 1 if has_varargs else code.co_argcount
     variables = frame.f_locals if argument_count else {}
     names = code.co_varnames[:argument_count]
@@ -52,9 +53,6 @@ def arguments_of(frame: FrameType) -> list[Any] | None:
         varargs = arguments.pop()
         arguments.extend(varargs)
     return arguments
-
-
-_CO_VARARGS: Final = 4  # as in `inspect`, which is slow to import
 
 
 def reraise_signal() -> None:

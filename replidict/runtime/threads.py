@@ -166,7 +166,7 @@ def own_thread_name() -> str | None:
     """Return the name of the calling thread if it belongs to this package, otherwise None.
 
     Use this instead of `threading.current_thread`. For a thread that was started without `threading`, that
-    function creates a dummy object that is never removed.
+    function takes one of that module's locks.
     """
     return _names.get(get_ident())
 
@@ -335,7 +335,7 @@ class RegularWork(HelperThread):
 
 def await_exit(thread: threading.Thread) -> None:
     """Wait for a thread to exit completely after its function has returned."""
-    # Poll `is_alive`, because `Thread.join` takes locks that an interrupted thread may hold.
+    # Poll `is_alive`, because `Thread.join` calls `current_thread`, which a node's thread must not (rule 3).
     deadline = clock() + _LAST_STEPS
     while thread.is_alive() and clock() < deadline:
         sleep(0.0001)

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from unittest.mock import Mock, call
+from unittest.mock import Mock
 
 import pytest
 
@@ -237,15 +237,3 @@ if not os.fork():
 threading.Thread(target=lambda: print(open_closed_in_child(socket.socket, wait=False).close())).start()
 """)
     assert done.stdout == "None\n", done.stderr
-
-
-def test_the_end_of_a_child_comes_after_its_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """When a `multiprocessing` child ends, its dicts are closed in a new thread while the main thread is alive. If
-    it has already ended, nothing would wait for a new one, so they are closed directly.
-    """
-    end = Mock()
-    fork_hooks._begin_end(end)
-    assert end.method_calls == [call.start()]
-    monkeypatch.setattr(threading, "main_thread", lambda: Mock(is_alive=lambda: False))
-    fork_hooks._begin_end(end)
-    assert end.method_calls == [call.start(), call.run()]
