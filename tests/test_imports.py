@@ -72,3 +72,33 @@ def use(*_):
 {FIRST_USES[where]}
 """
     assert output_of(program, tmp_path / "d") == "1\n"
+
+
+def test_a_dict_works_after_the_program_has_lost_access_to_its_python(tmp_path):
+    """A daemon may drop its privileges between the import and the opening, although the standard library imports some
+    modules only on first use. An empty `sys.path` stands for that."""
+    program = """
+import sys
+from replidict import ReplicatedDict
+
+loaded = set(sys.modules)
+from tests.support.clusters import free_addresses
+from tests.support.every_call import USES, administration, blocks, run_without_loop
+[address] = free_addresses(1)
+for name in sys.modules.keys() - loaded:
+    if name.partition(".")[0] in sys.stdlib_module_names:
+        del sys.modules[name]
+sys.modules["encodings"].__path__.clear()
+sys.path.clear()
+
+with (
+    ReplicatedDict(sys.argv[1] + "/d", address=address, archive=sys.argv[1] + "/archive", timeout=60) as node,
+    ReplicatedDict.connect(address, timeout=60) as client,
+):
+    for d in node, client:
+        for use in *USES, blocks, administration:
+            run_without_loop(use(d, 0))
+    node.backup(sys.argv[1] + "/backup")
+print("done")
+"""
+    assert output_of(program, tmp_path) == "done\n"

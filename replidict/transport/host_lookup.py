@@ -1,5 +1,6 @@
 """Turns host names into socket addresses."""
 
+import encodings.idna  # noqa: F401 -- `getaddrinfo` needs it, and the program may have dropped its privileges by then
 import socket
 from typing import Any
 
