@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
+lazy import diskcache  # type: ignore[import-untyped]
 
 sys.path.insert(0, str(Path(__file__).parent.parent))  # for `python examples/copy_store.py`
 
@@ -78,7 +79,6 @@ def tables_of(source: Path) -> list[str]:
 
 def from_diskcache(source: Path) -> tuple[int, Iterator[Entry]]:
     """Return the number of entries in a diskcache, and those that have not expired, in its order."""
-    import diskcache  # type: ignore[import-untyped]
 
     def entries() -> Iterator[Entry]:
         with closing(cache):

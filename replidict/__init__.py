@@ -15,7 +15,7 @@ PYTEST_DONT_REWRITE: without this marker, pytest warns if the module was importe
 # This loads the engine and the storage, although only opening a dict needs them. Deferring them would break a program
 # that drops its privileges before opening, and could mix two releases in a server that is upgraded before it forks.
 
-import typing as _typing
+import glob as _glob  # noqa: F401 -- `pathlib` would import it on first use
 
 from replidict.api.archive import Archive, Past, Version
 from replidict.api.consistent_view import ConsistentView
@@ -62,6 +62,7 @@ from replidict.security.tls import TLS
 from replidict.status import LockInfo, Member, Quota, Status, TokenInfo, Usage
 from replidict.storage.backup import Backup
 from replidict.version import __version__
+lazy from replidict import aio as aio  # a program without coroutines doesn't load asyncio
 
 __all__ = [
     "AccessDenied",
@@ -125,15 +126,3 @@ __all__ = [
     "Worker",
     "__version__",
 ]
-
-if _typing.TYPE_CHECKING:
-    from replidict import aio as aio
-else:
-
-    def __getattr__(name: str) -> object:
-        """Export `replidict.aio` on first use, so that a program without coroutines doesn't load asyncio."""
-        if name == "aio":
-            import replidict.aio
-
-            return replidict.aio
-        raise AttributeError(f"module 'replidict' has no attribute {name!r}")

@@ -3,6 +3,10 @@
 from typing import Any
 
 from benchmarks.systems.store import Store
+lazy from benchmarks.systems.diskcache import DiskCache
+lazy from benchmarks.systems.etcd import Etcd
+lazy from benchmarks.systems.pysyncobj import PySyncObj
+lazy from benchmarks.systems.replidict import Replidict
 
 
 def open_store(kind: str, config: dict[str, Any]) -> Store:
@@ -10,19 +14,11 @@ def open_store(kind: str, config: dict[str, Any]) -> Store:
     another."""
     match kind:
         case "replidict":
-            from benchmarks.systems.replidict import Replidict
-
             return Replidict(config)
         case "PySyncObj":
-            from benchmarks.systems.pysyncobj import PySyncObj
-
             return PySyncObj(config)
         case "etcd":
-            from benchmarks.systems.etcd import Etcd
-
             return Etcd(config)
         case "diskcache":
-            from benchmarks.systems.diskcache import DiskCache
-
             return DiskCache(config)
     raise ValueError(f"no such system: {kind}")

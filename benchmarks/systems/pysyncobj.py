@@ -9,6 +9,9 @@ import logging
 import threading
 from typing import Any
 
+lazy from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf
+lazy from pysyncobj.batteries import ReplDict
+
 from benchmarks.systems.store import Value
 
 TIMEOUT = 10.0
@@ -29,9 +32,6 @@ class PySyncObj:
     """A node in this process."""
 
     def __init__(self, config: dict[str, Any]) -> None:
-        from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf
-        from pysyncobj.batteries import ReplDict
-
         # It logs a critical error whenever it deletes applied entries, which is hundreds of times in a run.
         logging.getLogger("pysyncobj").setLevel(logging.CRITICAL + 1)
 

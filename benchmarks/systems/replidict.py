@@ -11,6 +11,7 @@ from typing import Any
 from benchmarks.support.measure import Operation, cycle_for, summary
 from benchmarks.systems.store import Value
 from replidict import Lock, Options, ReplicatedDict, Transaction
+lazy from replidict.http import app, server  # they need an extra
 
 
 def _open(config: dict[str, Any]) -> ReplicatedDict[str, Value]:
@@ -123,8 +124,6 @@ class Replidict:
     @cached_property
     def _http_address(self) -> str:
         """Serve the dict as `replidict serve` does, until this process ends."""
-        from replidict.http import app, server  # they need an extra
-
         bound = server.listening(":0")
         server.HttpServer(app.application(self.dict, None), bound, Options()).start()
         host, port = bound.getsockname()

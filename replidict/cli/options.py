@@ -25,8 +25,9 @@ from replidict.security.modes import security_for
 from replidict.security.secrets import Secret, read_secret, token_text
 from replidict.security.tls import TLS
 from replidict.security.tokens import PREFIX, parse_token
-lazy from replidict.api.replicated_dict import ReplicatedDict
+lazy from replidict.api.replicated_dict import ReplicatedDict  # most commands start faster without it
 lazy from replidict.cli.local_node import LocalNode
+lazy from replidict.contrib.settings import ADAPTER_SETTINGS, settings_of, with_files
 
 
 class _Path(click.Path):
@@ -285,8 +286,6 @@ class NodeOptions:
     def open_dict(self, address: str | None = None) -> ReplicatedDict[Any, Any]:
         """Open the dict without a copy, for a command that needs more than single requests. If `address` is given, it
         takes the place of `--node`."""
-        from replidict.api.replicated_dict import ReplicatedDict  # the other commands start faster without it
-
         nodes = self._reachable() if address is None else [address]
         if not isinstance(nodes, list):
             return nodes.open(self.timeout)
@@ -324,8 +323,6 @@ def _url_settings(text: str) -> dict[str, Any]:
     """Return the settings in an adapter's URL, or none for any other text."""
     if not re.match(r"\s*(async\+)?replidict:(?!\d+\s*(,|$))", text, re.IGNORECASE):  # `replidict:9001` is an address
         return {}
-    from replidict.contrib.settings import ADAPTER_SETTINGS, settings_of, with_files
-
     settings = settings_of(text, {}, ADAPTER_SETTINGS)
     return settings | with_files(settings)
 
@@ -346,8 +343,6 @@ def nodes_of(option: str) -> list[str] | LocalNode:
         raise click.UsageError("--node: give a URL with either a directory or connect=, not both")
     is_bare_directory = not url_settings and _is_directory(option)
     if url_path or is_bare_directory:
-        from replidict.cli.local_node import LocalNode
-
         node_settings = {name: url_settings[name] for name in OPTION_TYPES if name in url_settings}
         return LocalNode(url_path or option, node_settings)
     addresses = url_settings.get("connect", option)

@@ -12,6 +12,13 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from typing import Final
 
+lazy from patroni.__main__ import main
+lazy from patroni.ctl import ctl
+lazy from patroni.exceptions import DCSError, PatroniFatalException
+lazy from patroni.version import __version__
+
+lazy from replidict.contrib.patroni import install
+
 TESTED: Final = "4.1"
 """The release series of Patroni that the extra `patroni` pins."""
 
@@ -22,14 +29,8 @@ def _installed() -> Iterator[None]:
     advice = "Install replidict[patroni] in this environment. In a clone of replidict, run: pip install '.[patroni]'"
     if find_spec("patroni") is None:
         sys.exit(f"This command needs Patroni. {advice}")
-    from patroni.version import __version__
-
     if not __version__.startswith(f"{TESTED}."):
         sys.exit(f"This command needs Patroni {TESTED}, but found {__version__}. {advice}")
-    from patroni.exceptions import DCSError, PatroniFatalException
-
-    from replidict.contrib.patroni import install
-
     install()
     try:
         yield
@@ -40,8 +41,6 @@ def _installed() -> Iterator[None]:
 def patroni() -> None:
     """Run `patroni`."""
     with _installed():
-        from patroni.__main__ import main
-
         if os.getpid() == 1:
             # In a container, Patroni acts as init, and runs in a child. Only a forked child inherits the store.
             multiprocessing.set_start_method("fork")
@@ -51,6 +50,4 @@ def patroni() -> None:
 def patronictl() -> None:
     """Run `patronictl`."""
     with _installed():
-        from patroni.ctl import ctl
-
         ctl()

@@ -27,7 +27,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Literal
-lazy import ssl
 
 from replidict.addresses import is_loopback, split_address
 from replidict.errors import SecurityError, about_arguments
@@ -36,6 +35,7 @@ from replidict.security.secrets import Secret, secrets_of, stretch_secret, token
 from replidict.security.tls import (
     TLS,
     FileVersions,
+    TlsContext,
     TlsFiles,
     check_as_peer,
     file_versions,
@@ -44,11 +44,12 @@ from replidict.security.tls import (
 )
 from replidict.security.tokens import Token, parse_token
 from replidict.signals import reraise_signal
-lazy from replidict.security.certificate_chain import Expiry
+lazy from replidict.security.certificate_chain import Expiry, first_expiry
 
 logger = Logger(__name__)
 
 type Mode = Literal["plain", "secret", "tls"]
+type _Expiry = Expiry  # a dataclass evaluates its annotations, which would run the lazy import
 
 DAY = 24 * 60 * 60.0
 KEYS_MAX = 16  # how many keys are cached: this cluster's, and those of the clusters from which it was recovered
@@ -74,9 +75,9 @@ class Security:
     token_function: Callable[[], str] | None = field(default=None, repr=False)
     """The program's function that has returned the token, if any."""
     _token_pid: int = field(default_factory=os.getpid, init=False, repr=False)
-    server: ssl.SSLContext | None = field(default=None, init=False, repr=False)
-    client: ssl.SSLContext | None = field(default=None, init=False, repr=False)
-    _expiry: Expiry | None = field(default=None, init=False, repr=False)
+    server: TlsContext | None = field(default=None, init=False, repr=False)
+    client: TlsContext | None = field(default=None, init=False, repr=False)
+    _expiry: _Expiry | None = field(default=None, init=False, repr=False)
     _silent_until: float = field(default=-inf, init=False, repr=False)
     _keys: dict[str, bytes] = field(default_factory=dict, init=False, repr=False)
     _loaded_versions: FileVersions = field(default=None, init=False, repr=False)
@@ -98,9 +99,6 @@ class Security:
         """Read the certificate files, and use them for all new connections. If this raises `SecurityError`, the
         previous certificates stay in use."""
         if self._files is not None:
-            # Only processes with `tls=` pay for loading this module.
-            from replidict.security.certificate_chain import first_expiry
-
             tls = self._files.current()
             versions = file_versions(tls)  # do this first: the files may be replaced while they are being read
             server = mutual_context(tls, server=True)

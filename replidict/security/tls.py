@@ -6,13 +6,16 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
-lazy import ssl
+lazy import ssl  # only processes that encrypt pay for loading it
 
 from replidict.addresses import parse_ip
 from replidict.errors import SecurityError, about_arguments
 from replidict.runtime.paths import expand_home
 from replidict.runtime.symlinks import FollowedPath
 from replidict.text import brief
+
+type TlsContext = ssl.SSLContext
+"""For the fields of dataclasses and named tuples. Those evaluate their annotations, which would import `ssl`."""
 
 TLS_FILES = ("cert", "key", "ca")
 """The arguments of `TLS` that are paths."""
@@ -127,8 +130,6 @@ def _matches(kind: str, value: str, wanted: str) -> bool:
 
 def tls_context(server: bool) -> ssl.SSLContext:
     """Create a context for TLS 1.3 that has no certificate, and doesn't check the peer's."""
-    import ssl  # only processes that encrypt pay for loading it
-
     # `truststore.inject_into_ssl()` replaces `ssl.SSLContext` with a subclass that also trusts the machine's CAs.
     standard = next(kind for kind in reversed(ssl.SSLContext.__mro__) if kind.__module__ == "ssl")
     context: ssl.SSLContext = standard(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
@@ -150,8 +151,6 @@ def _configure(context: ssl.SSLContext, **settings: int) -> None:
 def mutual_context(tls: TLS, server: bool) -> ssl.SSLContext:
     """Create a context for TLS 1.3 that requires a certificate from the peer. It does not check the names in the
     certificate; `certificate_is_for` does."""
-    import ssl
-
     for name in TLS_FILES:
         path = getattr(tls, name)
         try:
@@ -180,8 +179,6 @@ def mutual_context(tls: TLS, server: bool) -> ssl.SSLContext:
 def check_as_peer(tls: TLS, host: str, server: ssl.SSLContext, client: ssl.SSLContext) -> None:
     """Run an in-memory handshake between these two contexts. Raises `SecurityError` if peers would reject the node's
     certificate."""
-    import ssl
-
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
     client_end = client.wrap_bio(to_client, to_server)

@@ -10,17 +10,21 @@ import secrets
 import tempfile
 from contextlib import suppress
 from typing import NamedTuple
-lazy import ssl
+
+lazy from cryptography import x509
+lazy from cryptography.hazmat.primitives import hashes
+lazy from cryptography.hazmat.primitives.asymmetric import ec
+lazy from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
 
 from replidict.errors import SecurityError
-from replidict.security.tls import tls_context
+from replidict.security.tls import TlsContext, tls_context
 
 
 class Certificate(NamedTuple):
     """A certificate in DER, and the context of a TLS server that presents it."""
 
     der: bytes
-    context: ssl.SSLContext
+    context: TlsContext
 
 
 def make_certificate() -> Certificate:
@@ -48,11 +52,6 @@ def make_certificate() -> Certificate:
 
 def _issue(password: bytes) -> tuple[bytes, bytes]:
     """Return a certificate in DER, and in PEM together with its key, which is encrypted with `password`."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
-
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "replidict")])
     certificate = (
@@ -69,7 +68,7 @@ def _issue(password: bytes) -> tuple[bytes, bytes]:
     return certificate.public_bytes(Encoding.DER), certificate.public_bytes(Encoding.PEM) + key_pem
 
 
-def _load(context: ssl.SSLContext, pem: bytes, password: bytes) -> None:
+def _load(context: TlsContext, pem: bytes, password: bytes) -> None:
     """Load a certificate and its key into a context.
 
     `ssl` reads keys only from files. Linux has files in memory, which also work on a read-only file system.

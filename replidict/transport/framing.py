@@ -114,8 +114,6 @@ class TlsPipe:
     """
 
     def __init__(self, context: ssl.SSLContext, server: bool) -> None:
-        import ssl  # already loaded, because there is a context
-
         self._in = ssl.MemoryBIO()
         self._out = ssl.MemoryBIO()
         self._ssl = context.wrap_bio(self._in, self._out, server_side=server)
@@ -144,8 +142,6 @@ class TlsPipe:
         return b"".join(records)
 
     def _raise_unless_incomplete(self, error: OSError) -> None:
-        import ssl
-
         if isinstance(error, ssl.SSLCertVerificationError):
             why = f"the peer's certificate is refused: {error.verify_message}: check its cert=, and ca= on both sides"
             raise WireError("certificate", why) from error

@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+lazy import tempfile
 
 from replidict.errors import StorageError
 from replidict.options import FRAME_MAX
@@ -74,8 +75,6 @@ def _short_path(directory: Path, name: str) -> Iterator[str]:
 @contextmanager
 def _linked(directory: Path) -> Iterator[Path]:
     """Yield a short path of a temporary link to a directory. No other user can replace the link."""
-    import tempfile
-
     parent = tempfile.gettempdir()
     if len(os.fsencode(parent)) > TEMPORARY_MAX:
         parent = "/tmp"

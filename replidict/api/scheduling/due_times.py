@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from datetime import UTC, timedelta
 from zoneinfo import ZoneInfo
 
+lazy from cronsim import CronSim, CronSimError  # most programs never need it
+
 from replidict.calls.arguments import seconds_of, text_of
 from replidict.fsm.values.real_dates import dt, real_value
 from replidict.options import Seconds
@@ -52,8 +54,6 @@ class DueTimes:
         """Return the first due time that is later than `time`."""
         if self._every is not None:
             return EPOCH + ((time - EPOCH) // self._every + 1) * self._every
-        from cronsim import CronSim, CronSimError  # most programs never need it
-
         # cronsim handles daylight saving time only with five fields, so the second is found separately.
         fields = self._cron.split()
         seconds = fields.pop(0) if len(fields) == 6 else "0"
@@ -88,8 +88,6 @@ class DueTimes:
 
 def _minutes(fields: list[str], start: dt.datetime) -> Iterator[dt.datetime]:
     """Return the due times of five fields after the local time `start`, in order. Some earlier ones may come first."""
-    from cronsim import CronSim
-
     expression = " ".join(fields)
     if not any(field.startswith("*") for field in fields[:2]):
         return (each.astimezone(UTC) for each in CronSim(expression, start))
