@@ -459,9 +459,9 @@ def test_the_memory_for_statements_is_limited(d, monkeypatch):
     assert len(lost_changes.harmless_reads) <= len(lost_changes._statements) <= 10
 
 
-def test_an_unknown_interpreter_raises_nothing(d, monkeypatch):
-    """Where the bytecode may mean something else, no statement, edit or transaction is refused."""
-    monkeypatch.setattr(lost_changes, "IS_KNOWN_INTERPRETER", False)
+def test_without_the_checks_nothing_is_raised(d, monkeypatch):
+    """Once the user has turned them off, no statement or edit is refused."""
+    monkeypatch.setattr(lost_changes, "is_enabled", False)
     monkeypatch.setattr(lost_changes, "_statements", {})
     for statement in [
         *LOST,
