@@ -249,7 +249,7 @@ def test_contrib_uses_only_public_names() -> None:
     except that Flask-Caching's backend extends the cachelib cache."""
     shared = "caching", "calls", "entries", "keys", "old_deadlines", "opened", "quota", "settings"
     helpers = {f"contrib.{name}" for name in shared}
-    allowed = {"aio", "errors", "runtime.paths", "runtime.systemd", "security.tokens", *helpers}
+    allowed = {"aio", "errors", "runtime.files", "runtime.paths", "runtime.systemd", "security.tokens", *helpers}
     allowed |= {"runtime.error_reports", "signals", "text"}
     allowed |= {module for module in modules() if module.startswith("api.for_adapters")}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]
@@ -336,6 +336,30 @@ def test_no_pickle() -> None:
         called = {node.id for node in nodes(module, ast.Name)}
         wrong += [f"{module}: {each}" for each in found | called & {"eval", "exec", "__import__"}]
     assert not wrong
+
+
+def test_no_error_is_taken_for_an_absent_file() -> None:
+    """The package asks `runtime.files`, because these calls of the standard library and of fsspec swallow errors. The
+    exceptions decide nothing about data."""
+    swallowing = {
+        "exists", "lexists", "is_dir", "isdir", "is_file", "isfile", "is_symlink", "islink", "is_mount", "ismount",
+        "is_socket", "is_fifo", "is_junction", "isjunction", "glob", "iglob", "rglob", "walk", "fwalk",
+    }  # fmt: skip
+    found = {(module, node.attr) for module in modules() for node in nodes(module, ast.Attribute)}
+    for module in modules():
+        found |= {(module, name.rpartition(".")[2]) for name in imports(module)}
+        for node in nodes(module, ast.ImportFrom):
+            if not node.module.startswith("replidict"):
+                found |= {(module, alias.name) for alias in node.names}
+    assert {module for module, name in found if name in swallowing} == {
+        "api.internals",  # the size on the status page
+        "cli.main",  # the wording of a usage error
+        "cli.options",  # whether an argument is meant as a path
+        "http.static_files",  # the package's own files
+        "runtime.symlinks",  # a link that can't be examined stays in the path, whose user then gets the error
+        "storage.archive.sftp",  # raises the earlier error instead
+        "transport.unix",  # whether there is a /proc
+    }
 
 
 def test_no_code_searches_the_text_of_our_errors() -> None:

@@ -23,6 +23,7 @@ from replidict.cli.options import PATH, Protection, protected
 from replidict.cli.output import Failure
 from replidict.errors import ReplidictError
 from replidict.options import OPTION_TYPES, VOTER_COUNT, Options, parse_option
+from replidict.runtime.files import exists
 from replidict.storage.directory import FILE_NAME
 
 logger = logging.getLogger(__name__)
@@ -128,7 +129,7 @@ def serve(
     as_joiner: dict[str, Any] = {"join": join, "voter": not no_vote}
     if discover:
         membership = {"discover": ",".join(discover), "voter": not no_vote}
-    elif (directory / FILE_NAME).exists():
+    elif exists(directory / FILE_NAME):
         if creates_cluster or joins_cluster:
             logger.info("%s: %s has a node already", name, directory)
         # An existing node checks that these addresses belong to its own cluster, or takes them as a correction.

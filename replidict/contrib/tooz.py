@@ -14,7 +14,6 @@ Rules:
 
 import concurrent.futures
 import functools
-import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -45,6 +44,7 @@ from replidict.contrib.keys import digest
 from replidict.contrib.opened import must_reconnect, open_dict
 from replidict.contrib.settings import settings_of
 from replidict.runtime.error_reports import HiddenArguments, hiding_credentials
+from replidict.runtime.files import is_folder
 from replidict.signals import reraise_signal
 
 PREFIX = "tooz/"
@@ -147,7 +147,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         self._arguments.setdefault("copy", [self._names.prefix])  # not narrower: a token may allow only the locks
         self._ttl = float(self._arguments.pop("timeout", TTL))
         # Releases up to 0.5.0 did not decode a percent sign in this path.
-        self._path = self._url.path if os.path.isdir(self._url.path) else path
+        self._path = self._url.path if self._url.path != path and is_folder(self._url.path) else path
         self._open()
 
     def _open(self) -> None:

@@ -22,7 +22,7 @@ from replidict.storage.archive.files import SegmentFile, SnapshotFile
 from replidict.storage.archive.node_files import check_file
 from replidict.storage.archive.places import Folder
 from replidict.storage.atomic_files import open_database
-from replidict.storage.damage import is_unreadable
+from replidict.storage.damage import is_damage, is_io_error
 from replidict.storage.database import check_inside, refusing
 from replidict.storage.lost_files import FilesLostError
 from replidict.storage.node_file import path_of
@@ -127,4 +127,5 @@ class FileCheck:
 
 def _blames_disk(error: Exception) -> bool:
     """Whether an error is due to damage or a failing disk, and not, for instance, to a lack of file descriptors."""
-    return is_unreadable(error.__cause__ or error)
+    cause = error.__cause__ or error
+    return is_io_error(cause) if isinstance(cause, OSError) else is_damage(cause)

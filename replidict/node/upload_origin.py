@@ -16,7 +16,7 @@ from replidict.node.raft_node import RaftNode
 from replidict.storage.archive.node_files import CHECKED, SEEN, read_note
 from replidict.storage.archive.places import Folder
 from replidict.storage.archive.upload import NodeFacts, UploadOrigin
-from replidict.storage.atomic_files import make_private, owner_only_opener, remove
+from replidict.storage.atomic_files import make_private, owner_only_opener, remove, remove_all
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.disk_space import spare_reserve
 from replidict.storage.snapshot import Snapshot
@@ -43,8 +43,7 @@ class NodeOrigin(UploadOrigin):
             self.stalled_at = int((directory / ATTEMPT).read_bytes())
         self.seen_folder = read_note(directory / SEEN)
         self.checked_snapshot = read_note(directory / CHECKED)
-        for file in directory.glob(f"{UPLOADING}*"):
-            remove(file)
+        remove_all(directory, UPLOADING)
 
     @override
     def note_seen(self, folder: str) -> None:

@@ -33,6 +33,14 @@ def exists(path: str | Path, *, follow_symlinks: bool = True) -> bool:
     return status_of(path, follow_symlinks=follow_symlinks) is not None
 
 
+def surely_exists(path: str | Path) -> bool:
+    """Like `exists`, but False if that is unknown. Only for a caller that refuses to go on unless the file exists."""
+    try:
+        return exists(path)
+    except UnknownFileError:
+        return False
+
+
 def is_file(path: str | Path) -> bool:
     """Whether there is a regular file, or a link to one."""
     status = status_of(path)

@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 
 from replidict.errors import StorageError
-from replidict.runtime.files import exists
+from replidict.runtime.files import exists, names_in, open_if_found
 from replidict.runtime.fork_hooks import using_sqlite
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import BINARY, sqlite_uri, sync
@@ -79,6 +79,13 @@ def remove(path: Path) -> None:
         path.unlink()
 
 
+def remove_all(folder: Path, prefix: str) -> None:
+    """Like `remove`, for the files whose names begin with `prefix`. Raises `StorageError` if they can't be listed."""
+    for name in names_in(folder):
+        if name.startswith(prefix):
+            remove(folder / name)
+
+
 def sync_name(path: Path) -> None:
     """Sync the parent of a new file or directory, so that the new name is on disk. Does nothing without read permission
     on the parent. Raises `OSError`."""
@@ -88,11 +95,12 @@ def sync_name(path: Path) -> None:
 
 def read_small_file(path: Path) -> bytes:
     """Return the content of a file that a node can do without. It is empty if the file is missing, or if the disk can't
-    read it, which is the same as garbled content. Raises `StorageError`."""
-    try:
-        return path.read_bytes()
-    except FileNotFoundError:
+    read its blocks, which is the same as garbled content. Raises `StorageError`."""
+    if (file := open_if_found(path)) is None:
         return b""
+    try:
+        with file:
+            return file.read()
     except OSError as error:
         if not is_unreadable(error):
             raise StorageError(f"{path}: can't be read: {error}. {file_advice()}") from error

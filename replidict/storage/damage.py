@@ -113,9 +113,12 @@ def is_damage(error: BaseException) -> bool:
 
 def is_unreadable(error: BaseException) -> bool:
     """Whether this error of a reader means that a part of a file is lost: it is damaged, or the disk can't read it.
-    File systems with checksums report a flipped bit as an error of the disk."""
+    File systems with checksums report a flipped bit as an error of the disk. But a file that could not be examined or
+    opened may well be intact."""
+    if isinstance(error, OSError):
+        return is_io_error(error) and error.filename is None  # only calls that take a path name it
     # SQLite's other I/O errors are about locks, its index and the like. A lack of memory or space causes these, too.
-    return is_damage(error) or (isinstance(error, OSError) and is_io_error(error))
+    return is_damage(error)
 
 
 def is_io_error(error: BaseException) -> bool:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Literal, override
 
 from replidict.errors import StorageError
+from replidict.runtime.files import exists
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import FSYNC_STOPS_IN_CACHE, sqlite_uri, sync
 from replidict.signals import reraise_signal
@@ -99,11 +100,11 @@ def connect(
     database. If it raises an error, both files stay as they were.
     """
     # Release 0.1.0 didn't create `UNSYNCED`, but only a node that syncs its commits creates a mark.
-    has_synced = durability == "fsync" or file.with_name(high_water_mark.NAME).exists()
+    has_synced = durability == "fsync" or exists(file.with_name(high_water_mark.NAME))
     check_outside(file, synced=has_synced and not is_unsynced(file.parent))
     with index_lock(file), refusing(file), ExitStack() as until_emptied, ExitStack() as on_failure:
         _make_room_to_open(file.parent)
-        has_wal = wal_of(file).exists()
+        has_wal = exists(wal_of(file))
         if has_wal:
             reader = until_emptied.enter_context(_keeping_wal(file))
             check_format(schema.format_of(reader), file)  # the log may contain a later format than the database
@@ -198,7 +199,7 @@ def _empty_wal(db: sqlite3.Connection, file: Path) -> bool:
 def is_unsynced(node: Path) -> bool:
     """Whether a power cut may have torn more than the last transaction of the write-ahead log in this node's
     directory (see `UNSYNCED`)."""
-    return (node / UNSYNCED).exists()
+    return exists(node / UNSYNCED)
 
 
 def check_outside(file: Path, *, synced: bool) -> None:

@@ -26,6 +26,7 @@ from functools import partial
 from pathlib import Path
 
 from replidict.errors import InUseError, StorageError
+from replidict.runtime.files import open_if_found
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import BINARY, DIRECTORY, OPEN_FILES_STAY, lock, unlock
@@ -44,9 +45,11 @@ LOADS_MAX = 3
 
 
 def is_locked(directory: Path) -> bool:
-    """Whether a process, possibly this one, has the node in this directory open."""
+    """Whether a process, possibly this one, has the node in this directory open. Raises `StorageError`."""
+    if (file := open_if_found(directory / NAME)) is None:
+        return False
     try:
-        with (directory / NAME).open("rb") as file:
+        with file:
             lock(file.fileno(), shared=True)
             unlock(file.fileno())
     except OSError as error:

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from math import inf
 from pathlib import Path
 
+from replidict.runtime.files import exists
 from replidict.runtime.operating_system import BINARY, allocate
 from replidict.signals import ignoring, reraise_signal
 from replidict.storage.damage import is_io_error
@@ -254,7 +255,7 @@ def room(db: sqlite3.Connection, file: Path, log_reusable: bool) -> tuple[int, i
     pages, unused, page_bytes = count_pages(db)
     growth = max(0, pages * page_bytes - file.stat().st_size)  # how much the file will grow at the next checkpoint
     log = file.with_name(f"{file.name}-wal")
-    reusable_log = log.stat().st_size if log_reusable and log.exists() else 0
+    reusable_log = log.stat().st_size if log_reusable and exists(log) else 0
     smaller_reusable, larger_reusable = sorted((unused * page_bytes, reusable_log))
     available = free - growth - reserve
     if smaller_reusable + available <= larger_reusable:

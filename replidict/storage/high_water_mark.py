@@ -69,8 +69,8 @@ class HighWaterMark:
             (self._wal_slot,) = self._read(_WAL_SLOT, _WAL_AT + _WAL.size + _CRC.size)
         except OSError as error:
             self.close()
-            error.filename = str(path)
-            raise
+            # With a `filename`, `is_unreadable` would take this for a failure to open the file.
+            raise OSError(error.errno, f"{error.strerror}: {str(path)!r}") from error
 
     @property
     def is_readable(self) -> bool:

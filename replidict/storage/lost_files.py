@@ -28,6 +28,7 @@ from contextlib import closing
 from pathlib import Path
 
 from replidict.errors import StorageError
+from replidict.runtime.files import surely_exists
 from replidict.runtime.fork_hooks import closed_in_child
 from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.operating_system import inode_of, user_id
@@ -84,7 +85,7 @@ class OpenFiles:
         if self._link is not None:
             behind_link = self._link.resolved()
             is_at_link = self._loss_at(behind_link) is None  # also if the system refuses to follow the link
-            if loss and is_at_link and os.path.exists(behind_link) and not self._were_lost:
+            if loss and is_at_link and surely_exists(behind_link) and not self._were_lost:
                 raise FilesMovedError(f"the directory behind {self._link.given} has moved. No data is lost")
             if not loss and not is_at_link:
                 loss = f"{self._link.given} was replaced"

@@ -26,10 +26,11 @@ from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.messages.member_names import without_id
 from replidict.messages.peer_messages import Entry
+from replidict.runtime.files import exists, is_folder, status_of
 from replidict.runtime.operating_system import sqlite_uri
 from replidict.runtime.progress import Progress, no_progress
 from replidict.storage import directory, schema
-from replidict.storage.damage import FAILURES, damaged, is_io_error, is_unreadable
+from replidict.storage.damage import FAILURES, damaged, is_unreadable
 from replidict.storage.database import check_format, check_inside, check_log, check_outside, is_unsynced
 from replidict.storage.directory import FILE_NAME, read_note
 from replidict.storage.directory_lock import is_locked, keeping_nodes_out
@@ -153,9 +154,9 @@ def locked(path: Path) -> Iterator[None]:
 def check_is_node(path: Path) -> None:
     """Raise `StorageError` if this directory contains no node, or if this Python's SQLite is too old to read it."""
     directory.check_sqlite()
-    if not path.is_dir():
+    if not is_folder(path):
         raise StorageError(f"{path}: there is no such directory")
-    if not (path / FILE_NAME).exists():
+    if not exists(path / FILE_NAME):
         raise StorageError(f"{path} contains no node: it has no file {FILE_NAME}")
 
 
@@ -242,11 +243,11 @@ def _damage_before_opening(file: Path) -> str | None:
 
 def _last_written(file: Path) -> float:
     files = (file, wal_of(file), file.with_name("mark"))
-    return max(each.stat().st_mtime for each in files if each.exists())
+    return max(status.st_mtime for status in map(status_of, files) if status is not None)
 
 
 def _note_if_any(note: Path) -> str | None:
-    return read_note(note) if note.exists() else None
+    return read_note(note) if exists(note) else None
 
 
 @contextmanager
@@ -273,7 +274,7 @@ def _readable_mark(path: Path) -> HighWaterMark | None:
     try:
         return read_mark(path)
     except OSError as error:
-        if not is_io_error(error):
+        if not is_unreadable(error):
             raise
         return None
 

@@ -282,7 +282,9 @@ def survivors(chosen: Path, others: Sequence[Path], progress: Progress = no_prog
     paths = [chosen, *others]
     for number, path in enumerate(paths):
         check_is_node(path)
-        if any(path.samefile(other) for other in paths[:number]):
+        with refusing(path):
+            is_repeated = any(path.samefile(other) for other in paths[:number])
+        if is_repeated:
             raise ValueError(f"{path} is named twice")
     with ExitStack() as locks:
         for path in paths:

@@ -54,6 +54,7 @@ from pathlib import Path
 from typing import BinaryIO, Literal
 
 from replidict.errors import InUseError, StorageError
+from replidict.runtime.files import exists
 from replidict.runtime.fork_hooks import in_forked_child, open_closed_in_child
 from replidict.runtime.long_work import keep_alive
 from replidict.runtime.operating_system import (
@@ -323,7 +324,7 @@ def reading_database(file: Path, *, has_lock: bool = False) -> Iterator[sqlite3.
         # A connection may build a private index of the write-ahead log, which no other connection of this process must
         # share. This lock is released as soon as it is clear that there will be no such index.
         holding_lock.enter_context(index_lock(file))
-        if size_of(file) < _SECTOR or not wal_of(file).exists():  # there is no write-ahead log to consider
+        if size_of(file) < _SECTOR or not exists(wal_of(file)):  # there is no write-ahead log to consider
             uri = immutable_uri(file)
         elif not has_lock and is_locked(file.parent):  # the node is running, so share its index
             uri = f"{sqlite_uri(file)}?mode=ro"
@@ -378,7 +379,7 @@ def _uri_with_index(file: Path, cleanup: ExitStack, *, has_lock: bool) -> str:
     existing one, nor leave a new one behind."""
     uri = f"{sqlite_uri(file)}?mode=ro"
     index = Path(f"{file}-shm")
-    if os.path.lexists(index):
+    if exists(index, follow_symlinks=False):
         uri += "&readonly_shm=1"  # SQLite then builds an index in memory
     else:
         cleanup.callback(atomic_files.remove if has_lock else _remove_unless_used, index)

@@ -23,6 +23,7 @@ from replidict.cli.formats.source import FileEntry, InvalidFile
 from replidict.cli.formats.tables import entry_of_row, existing_name
 from replidict.errors import ReplidictError
 from replidict.messages import client_messages as msg
+from replidict.runtime.files import exists, is_file, status_of
 from replidict.runtime.operating_system import sqlite_uri, sync
 from replidict.storage.atomic_files import new_database, new_file
 from replidict.storage.schema import APPLICATION_ID
@@ -57,7 +58,7 @@ def _as_sqlite_utils(connection: sqlite3.Connection) -> Database:
 
 def is_database(path: Path) -> bool:
     """Whether this is a file of SQLite. Reads nothing from a pipe."""
-    return path.is_file() and _header_of(path).startswith(b"SQLite format 3")
+    return is_file(path) and _header_of(path).startswith(b"SQLite format 3")
 
 
 def _header_of(path: Path) -> bytes:
@@ -156,12 +157,12 @@ def _uri_for_reading(path: Path) -> Iterator[str]:
     """
     log = Path(f"{path}-wal")
     is_in_wal_mode = _header_of(path)[18:19] == b"\x02"
-    has_lock_files = log.exists() and Path(f"{path}-shm").exists()
+    has_lock_files = exists(log) and exists(f"{path}-shm")
     if not is_in_wal_mode or has_lock_files or _may_create_lock_files(path):
         yield f"{sqlite_uri(path)}?mode=ro"
         return
     before = _versions_of(path, log)
-    if log.exists():  # `immutable` would ignore the writes that are only in the log
+    if exists(log):  # `immutable` would ignore the writes that are only in the log
         with TemporaryDirectory() as folder:
             shutil.copyfile(path, Path(folder, "copy"))
             shutil.copyfile(log, Path(folder, "copy-wal"))
@@ -187,7 +188,7 @@ def _may_create_lock_files(path: Path) -> bool:
 
 def _versions_of(*paths: Path) -> list[tuple[int, int]]:
     """Return the size and the time of the last change of each file that exists."""
-    return [(path.stat().st_size, path.stat().st_mtime_ns) for path in paths if path.exists()]
+    return [(status.st_size, status.st_mtime_ns) for status in map(status_of, paths) if status is not None]
 
 
 @contextmanager

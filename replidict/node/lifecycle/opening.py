@@ -29,6 +29,7 @@ from replidict.node.cluster.joining import Joiner
 from replidict.options import NO_NETWORK
 from replidict.raft.duplicates import COPY_ADVICE
 from replidict.raft.install_snapshot import tidy
+from replidict.runtime.files import exists
 from replidict.runtime.fork_hooks import in_forked_child
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.nonblocking import NO_SIGPIPE
@@ -157,7 +158,7 @@ def create_if_empty(directory: Directory, settings: NodeSettings, join: Joiner |
     address = settings.address
     if join is not None:
         return directory.create_database(address, partial(_join_cluster, directory, address, settings.listen, join))
-    if settings.finds_others and directory.joining.exists():
+    if settings.finds_others and exists(directory.joining):
         directory.create_database(address, partial(_resume_joining, directory, settings))
         return False
     has_created = directory.create_database(address, partial(_bootstrap, directory, settings))
@@ -186,7 +187,7 @@ def _bootstrap(directory: Directory, settings: NodeSettings) -> InitialState:
     """Return the initial state of a node that has an empty directory and no `join=`."""
     if settings.finds_others:
         return without_cluster(uuid.uuid4().hex, Promises())
-    if directory.joining.exists():
+    if exists(directory.joining):
         error = ValueError(
             f"{directory.path} belongs to a node that was about to join a cluster, and may already have been admitted: "
             "give join= again. To create a new cluster instead, use an empty directory"

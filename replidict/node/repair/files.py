@@ -5,6 +5,7 @@ are synced, and have a checksum. The folder `damaged` keeps what a repair has re
 """
 
 import os
+import stat
 import zlib
 from contextlib import suppress
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import Literal
 import msgspec
 
 from replidict.errors import StorageError
+from replidict.runtime.files import exists, is_folder
 from replidict.runtime.operating_system import sync
 from replidict.runtime.paths import FILE_NAME
 from replidict.storage import high_water_mark, last_run
@@ -86,8 +88,14 @@ def write_record(path: Path, record: MemberFacts | RepairRecord) -> None:
 
 def unused_folder(directory: Path, new_id: str) -> str:
     """Return where a repair can put the files without replacing those of an earlier one."""
-    is_used = any((directory / DAMAGED / name).exists() for name in NODE_FILES)
+    is_used = any(exists(directory / DAMAGED / name) for name in NODE_FILES)
     return f"{DAMAGED}/before-{new_id}" if is_used else DAMAGED
+
+
+def _is_elsewhere(folder: Path) -> bool:
+    """Whether a folder is a link or a mount point."""
+    status = folder.lstat()
+    return stat.S_ISLNK(status.st_mode) or status.st_dev != folder.parent.stat().st_dev
 
 
 def set_aside(path: Path, folder: Path) -> None:
@@ -97,10 +105,11 @@ def set_aside(path: Path, folder: Path) -> None:
     """
     target = folder / path.name
     try:
-        must_stay = path.is_dir() and (path.is_symlink() or os.path.ismount(path) or target.exists())
-        if must_stay or not os.path.lexists(path):
+        must_stay = is_folder(path) and (_is_elsewhere(path) or exists(target))
+        if must_stay or not exists(path, follow_symlinks=False):
             return
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not is_folder(folder):
+            folder.mkdir(mode=0o700, parents=True)
         sync(folder.parent)
         # Without a journal, a power cut during a rename between two folders may leave both names, or neither.
         with suppress(OSError):  # folders have no hard links, and neither have some file systems

@@ -12,6 +12,7 @@ from replidict.node.repair.files import (
     write_record,
 )
 from replidict.raft.engine import Engine
+from replidict.runtime.files import exists
 from replidict.runtime.logging_thread import Logger
 from replidict.storage.atomic_files import remove
 from replidict.storage.lost_files import FilesLostError
@@ -77,7 +78,7 @@ class LastRepair:
         self.old_id = "" if record is None else record.old.node_id
         """The id of the node that this one has replaced."""
         is_member = engine.store.member.promises is None
-        self.is_loading = path.exists() and (not is_member or engine.state.commit_index < engine.store.member.joined_at)
+        self.is_loading = exists(path) and (not is_member or engine.state.commit_index < engine.store.member.joined_at)
         """Whether the node has yet to receive the dict. This doesn't depend on the record being intact."""
         self._log_at = -inf
 

@@ -34,6 +34,7 @@ from replidict.node.repair.files import (
     unused_folder,
     write_record,
 )
+from replidict.runtime.files import exists
 from replidict.runtime.logging_thread import Logger
 from replidict.storage import schema
 from replidict.storage.atomic_files import remove, write_atomically
@@ -95,7 +96,7 @@ class Repair:
         if record is None or record.stage == "admitted":
             return None
         repair = cls(directory, record)
-        if record.stage == "joining" and (directory / FILE_NAME).exists():
+        if record.stage == "joining" and exists(directory / FILE_NAME):
             # The new database exists, so the earlier process has stopped just before it could record its success.
             repair._finish()
             return None

@@ -15,15 +15,16 @@ from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 
-from replidict.errors import StorageError
+from replidict.errors import StorageError, UnknownFileError
+from replidict.runtime.files import exists, is_folder, names_in
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.progress import Progress, no_progress
 from replidict.storage import schema, snapshot
 from replidict.storage.archive.files import SegmentFile, SnapshotFile, format_time, listing, parse_time, read_segment
 from replidict.storage.archive.places import Folder
 from replidict.storage.archive.urls import without_credentials
-from replidict.storage.atomic_files import open_database, owner_only_opener, remove
-from replidict.storage.damage import FAILURES, is_io_error
+from replidict.storage.atomic_files import open_database, owner_only_opener, read_small_file, remove
+from replidict.storage.damage import FAILURES, is_unreadable
 from replidict.storage.write_ahead_log import immutable_uri
 
 logger = Logger(__name__)
@@ -55,11 +56,8 @@ def node_ids(identity: schema.Identity, recovered: schema.Recovered | None) -> l
 
 
 def read_note(path: Path) -> str | None:
-    """Return the text of one of the files about the archive, or None if it can't be read."""
-    try:
-        return os.fsdecode(path.read_bytes())
-    except OSError:
-        return None
+    """Return the text of one of the files about the archive, or None if there is none. Raises `StorageError`."""
+    return os.fsdecode(read_small_file(path)) or None
 
 
 def note_archive(directory: Path, location: str) -> None:
@@ -73,7 +71,7 @@ def note_archive(directory: Path, location: str) -> None:
 
 def noted_archive(directory: Path) -> str | None:
     """Return what `note_archive` has recorded, or None."""
-    return read_note(directory / LOCATION) or None
+    return read_note(directory / LOCATION)
 
 
 def note_routes(directory: Path, location: str, routes: list[Path]) -> None:
@@ -104,20 +102,25 @@ def automatic_name(revision: int, seconds: float, extra: bool) -> str:
 
 def automatic_snapshots(directory: Path) -> list[tuple[SnapshotFile, str]]:
     """Return the automatic snapshots in a node's directory, oldest first, each with the id of the node that took it.
-    Raises `OSError`."""
+    Raises `StorageError` if it can't tell what a snapshot has, nor that it is damaged."""
     folder = directory / SNAPSHOTS
     snapshots = []
-    for path in folder.iterdir() if folder.is_dir() else ():
-        if match := _NAME.fullmatch(path.name):
+    for name in names_in(folder) if is_folder(folder) else ():
+        if match := _NAME.fullmatch(name):
+            path = folder / name
             try:
                 with open_database(immutable_uri(path)) as db:
                     metadata = schema.load_metadata(db)
                 index = metadata["applied"].index
                 node_id = metadata["origin"].node_id
-            except (KeyError, schema.Damage, *FAILURES):
+            except (KeyError, schema.Damage, *FAILURES) as error:
+                if not exists(path):  # it has just been pruned
+                    continue
+                if not is_unreadable(error):
+                    raise UnknownFileError(f"can't open {path}: {error}") from error
                 index = UNREADABLE
                 node_id = ""
-            file = SnapshotFile(f"{SNAPSHOTS}/{path.name}", index, revision=int(match[1]), time=parse_time(match[2]))
+            file = SnapshotFile(f"{SNAPSHOTS}/{name}", index, revision=int(match[1]), time=parse_time(match[2]))
             snapshots.append((file, node_id))
     return sorted(snapshots, key=lambda pair: (pair[0].revision, pair[0].index, pair[0].time))
 
@@ -160,7 +163,7 @@ class CommitMark:
     def __init__(self, path: Path) -> None:
         """Open or create the file. Raises `OSError`."""
         known = self.read(path)
-        with open(path, "r+b" if path.exists() else "w+b", buffering=0, opener=owner_only_opener) as file:
+        with open(path, "r+b" if exists(path) else "w+b", buffering=0, opener=owner_only_opener) as file:
             file.write(_MARK.pack(*known))  # this allocates the space
             self._map = mmap.mmap(file.fileno(), _MARK.size)
 
@@ -175,19 +178,14 @@ class CommitMark:
     @staticmethod
     def read(path: Path) -> tuple[int, int]:
         """Return the index and the term that the file records, or zeros if it is missing or the disk can't read it.
-        Raises `OSError` for other failures.
+        Raises `StorageError` for other failures.
 
         The file has no checksum, so the caller must check that the log has such an entry. Even damaged numbers fit into
         SQLite's integers.
         """
         previous_content = None
         while True:  # until two reads agree, because the node may be changing a number
-            try:
-                content = path.read_bytes()
-            except OSError as error:
-                if isinstance(error, FileNotFoundError) or is_io_error(error):
-                    return 0, 0
-                raise
+            content = read_small_file(path)
             if content == previous_content:
                 content = content.ljust(_MARK.size, b"\0")
                 # Releases before 0.8.0 may have written big-endian numbers. The wrong byte order gives huge ones.

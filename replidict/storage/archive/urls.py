@@ -28,6 +28,7 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from replidict.errors import StorageError
 from replidict.options import parse_boolean
+from replidict.runtime.files import surely_exists
 from replidict.runtime.operating_system import path_in_url
 from replidict.runtime.paths import MOVE_DATA, expand_home, refuse_remote
 from replidict.runtime.threads import clock
@@ -80,7 +81,7 @@ def place_at(location: str | os.PathLike[str], *, for_uploads: bool = False) -> 
     if _is_remote(text):
         return RemoteFolder(_FileSystem(text, for_uploads))
     path = Path(path_in_url(text.removeprefix("file://"))) if is_url(text) else expand_home(location)
-    if for_uploads or not os.path.exists(path):
+    if for_uploads or not surely_exists(path):
         _refuse_misleading_folder(text)
     return Folder(path.absolute())
 
