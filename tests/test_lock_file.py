@@ -17,6 +17,7 @@ from packaging.utils import canonicalize_name
 
 from tests.support.clusters import wait_until
 from tests.support.platforms import needs_linux
+from tools.release import untried_bounds
 
 ROOT = Path(__file__).parents[1]
 LINES = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if not line.startswith("#")]
@@ -42,6 +43,13 @@ def test_every_dependency_is_pinned_to_an_allowed_version():
             continue
         version = versions.get(canonicalize_name(requirement.name))
         assert version and version in requirement.specifier, f"{requirement} is not locked: run `make lock`"
+
+
+def test_a_release_notices_a_lower_bound_that_it_has_not_tried():
+    """Another package may need a newer version than ours allows. Such a bound once let in releases of typing-extensions
+    that Python 3.15 can't import."""
+    assert untried_bounds({"typing-extensions": "4.15.0", "cronsim": "2.7"}) == []
+    assert untried_bounds({"typing-extensions": "4.15.0", "cronsim": "2.8"}) == ["cronsim>=2.7"]
 
 
 def test_uv_installs_what_make_test_does():

@@ -18,11 +18,18 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import tomllib
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from email.message import Message
 from email.parser import BytesParser
+from importlib.metadata import distributions
+from itertools import chain
 from pathlib import Path
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from packaging.version import Version
 
 from tests.support.serving import ROOT, environment
 from tests.support.wheel import files_from_outside
@@ -166,6 +173,8 @@ def attempt(version: str, python: Path | None, resolution: str, wheel: Path) -> 
         uv(*pip, "--resolution", resolution, "--requirement", ROOT / "pyproject.toml", *extras)
         uv(*pip, "--no-deps", wheel)
         uv(*pip, "--group", f"{ROOT / 'pyproject.toml'}:test")
+        if resolution != "highest" and (untried := untried_bounds(installed_in(there))):
+            raise SystemExit(f"other packages rule out the oldest allowed versions of {untried}: raise these bounds")
         tree = Path(folder, "tree")
         tree.mkdir()
         for name in ("tests", "examples", "docs"):
@@ -179,6 +188,26 @@ def attempt(version: str, python: Path | None, resolution: str, wheel: Path) -> 
         done = subprocess.run(suite, cwd=tree, env=settings, capture_output=True, text=True, check=False)
         print(f"Python {version}, {resolution} versions:\n{done.stdout}{done.stderr}", flush=True)
         return done.returncode
+
+
+def installed_in(venv: Path) -> dict[str, str]:
+    """Return the version of each package in an environment."""
+    folders = [str(each) for each in venv.glob("lib/*/site-packages")]
+    return {canonicalize_name(each.name): each.version for each in distributions(path=folders)}
+
+
+def untried_bounds(installed: dict[str, str]) -> list[str]:
+    """Return the requirements of the package and its extras that are installed in a version above their lower bound.
+    An installer chooses one in silence if another package needs it."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    untried = []
+    for text in chain(project["dependencies"], *project["optional-dependencies"].values()):
+        requirement = Requirement(text)
+        version = installed.get(canonicalize_name(requirement.name))
+        bounds = [Version(each.version) for each in requirement.specifier if each.operator in (">=", "~=")]
+        if version is not None and bounds and Version(version) not in bounds:
+            untried.append(text)
+    return untried
 
 
 def uv(*arguments: str | Path) -> None:
