@@ -9,6 +9,7 @@ Rules:
 """
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 from sortedcontainers import SortedDict
@@ -23,7 +24,7 @@ from replidict.calls.read_set import ReadSet
 from replidict.calls.remote_read_set import RemoteReadSet
 from replidict.calls.stale_writes import check_values
 from replidict.calls.value_codec import Typing, ValueCodec
-from replidict.calls.writeback import Assignments, Copies, tracker_for
+from replidict.calls.writeback import Assignments, Copies, Writeback, tracker_for
 from replidict.errors import ReplidictError, raise_copy
 from replidict.fsm import commands as cmd
 from replidict.fsm.key_range import ByPrefix, KeyRange
@@ -32,6 +33,7 @@ from replidict.fsm.values.codec import decode_key
 from replidict.fsm.values.equality import canonical_key
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.waiting import Steps, Waiter
+from replidict.text import brief
 
 type Store = cmd.Put | cmd.Increment | cmd.Rewrite | cmd.Expiring
 type OwnWrite = Store | cmd.Delete
@@ -97,6 +99,8 @@ class OwnWrites(dict[Hashable, KeyWrites]):
             key_writes.value = data
             self._growth += 1
             self._add(key, key_writes)
+        elif isinstance(operation, cmd.Rewrite) and isinstance(key_writes.operations[-1], cmd.Rewrite):
+            operation = cmd.Rewrite(_key_of(key_writes.operations.pop()), data)  # only the last value is sent
         elif not isinstance(operation, cmd.Increment | cmd.Rewrite):
             # This write replaces the earlier ones, but keeps the original key object, as `dict` does.
             first_store = 1 if key_writes.moved else 0  # the removal that moves the key must stay
@@ -178,9 +182,13 @@ class OwnWrites(dict[Hashable, KeyWrites]):
         return sorted(keys, key=insertion_numbers.__getitem__)
 
 
+def _key_of(write: OwnWrite) -> bytes:
+    return write.operation.key if isinstance(write, cmd.Expiring) else write.key
+
+
 def _with_key_of(earlier: OwnWrite, operation: cmd.Put | cmd.Expiring) -> cmd.Put | cmd.Expiring:
     """Return a copy of `operation` that uses the encoded key of `earlier`."""
-    key = earlier.operation.key if isinstance(earlier, cmd.Expiring) else earlier.key
+    key = _key_of(earlier)
     if isinstance(operation, cmd.Expiring):
         return cmd.Expiring(cmd.Put(key, operation.operation.value), operation.ttl_ms, operation.lease)
     return cmd.Put(key, operation.value)
@@ -220,6 +228,8 @@ class TransactionState:
         self.writes = OwnWrites()
         self.values = tracker_for(writeback, self.writes, assignments, self.prefix)
         """Keeps track of the mutable values that the body has read, or is None."""
+        self.edited: set[Hashable] = set()
+        """The keys that are in the block of an `edit`, or in the function of a `transform`."""
         self.jobs: list[cmd.FinishJob] = []
         """The jobs that the commit removes from their queues."""
         self.entries: list[cmd.Append | cmd.PutJob] = []
@@ -254,6 +264,27 @@ class TransactionState:
         """Raise `ReplidictError` if the transaction has ended."""
         if self.over:
             raise ReplidictError("this transaction has ended: use the dict itself, or begin another one")
+
+    def check_writable(self, key: Hashable) -> None:
+        """Raise `ReplidictError` if the transaction has ended, or if an edit of this key would undo a write."""
+        self.check_open()
+        if key in self.edited:
+            raise ReplidictError(
+                f"{brief(key)} can't be written or edited during its own edit, because one change would undo the "
+                "other: end the edit first"
+            )
+
+    @contextmanager
+    def editing(self, key: Hashable) -> Iterator[None]:
+        """Refuse the writes and edits of a key during a block."""
+        self.check_writable(key)
+        if isinstance(self.values, Writeback):  # the edit must see what the body has changed in place
+            self.values.store_changes(key)
+        self.edited.add(key)
+        try:
+            yield
+        finally:
+            self.edited.remove(key)
 
     def enqueue(self, entry: cmd.Append | cmd.PutJob) -> None:
         """Have the commit add a job or a stream entry."""

@@ -152,7 +152,7 @@ def test_a_value_that_cannot_change_is_refused(d, value):
     """`edit` raises a `TypeError` for an immutable value, because a change such as `n += 1` in the block would be
     lost."""
     view = d.sub("points/", type=Point) if isinstance(value, Point) else d
-    with pytest.raises(TypeError, match=r"'key'.*increment.*transact"), view.edit("key", value):
+    with pytest.raises(TypeError, match=r"transform\('key', function\)"), view.edit("key", value):
         pytest.fail("the block has run")
 
 

@@ -63,6 +63,11 @@ def past_with(key: str) -> replidict.Past:
         return replidict.Archive(folder).at()
 
 
+def append_in_an_edit(t: Any, key: str) -> None:
+    with t.edit(key + "/new", []) as items:
+        items.append(1)
+
+
 def in_transaction(body: Any) -> Any:
     return lambda d, k: d.transact(body, k)
 
@@ -95,6 +100,7 @@ NAMING = {
         WRITES,
         lambda d, k: inside(d.edit(k + "/new", [], ttl=600), lambda items: items.append(1)),
     ),
+    "ReplicatedDict.transform": (WRITES, lambda d, k: d.transform(k, str, ttl=600)),
     "ReplicatedDict.increment": (WRITES, lambda d, k: d.increment(k, ttl=600)),
     "ReplicatedDict.expire": (WRITES, lambda d, k: d.expire(k, 600)),
     "ReplicatedDict.delete": (WRITES, lambda d, k: d.delete(k)),
@@ -124,6 +130,8 @@ NAMING = {
     "Transaction.set_many": (WRITES, in_transaction(lambda t, k: t.set_many({k: 2}, ttl=600))),
     "Transaction.update": (WRITES, in_transaction(lambda t, k: t.update({k: 2}))),
     "Transaction.setdefault": (WRITES, in_transaction(lambda t, k: t.setdefault(k + "/new", 2))),
+    "Transaction.edit": (WRITES, in_transaction(append_in_an_edit)),
+    "Transaction.transform": (WRITES, in_transaction(lambda t, k: t.transform(k, str))),
     "Transaction.increment": (WRITES, in_transaction(lambda t, k: t.increment(k))),
     "Transaction.pop": (WRITES, in_transaction(lambda t, k: t.pop(k))),
     "Transaction.delete_many": (WRITES, in_transaction(lambda t, k: t.delete_many([k]))),

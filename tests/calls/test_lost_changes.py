@@ -523,7 +523,7 @@ def test_a_part_of_a_frozendict_is_checked(d):
 
     with pytest.raises(LostChangeWarning):
         frozen["k"]["a"].append(2)
-    with pytest.raises(LostChangeWarning, match="transact"), frozen.edit("k") as value:
+    with pytest.raises(LostChangeWarning, match="transform"), frozen.edit("k") as value:
         value |= {"b": []}
 
 

@@ -105,6 +105,7 @@ class SimulatedDict(ReplicatedDict[Any, Any]):
     semaphore = _refuse_to_wait
     run_as_leader = _refuse_to_wait
     edit = _refuse_to_wait
+    transform = _refuse_to_wait
     on_change = _refuse_to_wait
     watch = _refuse_to_wait
     barrier = _refuse_to_wait
