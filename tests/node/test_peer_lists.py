@@ -67,17 +67,16 @@ def test_a_first_start_says_for_which_peers_it_waits(start: Start, caplog, monke
     assert last.status().voter_count is None
 
 
-def test_a_promise_ends_the_pause_between_two_rounds(start: Start, monkeypatch) -> None:
+def test_a_call_ends_the_pause_between_two_rounds(start: Start, monkeypatch) -> None:
     """A node that has waited for long is a member right after the last one has started, and not a round later."""
-    monkeypatch.setattr(discovery, "BACKOFF", (0.1, 3600.0))
     pauses = []
-    await_new_promise = discovery.Discovery._await_new_promise
+    await_news = discovery.Discovery._await_news
 
-    def long_at_first(self, promised, seconds):
+    def long_at_first_address(self, seconds):
         pauses.append(seconds)
-        return await_new_promise(self, promised, 3600.0 if len(pauses) == 1 else seconds)
+        return await_news(self, 3600.0 if self._address == addresses[0] else seconds)
 
-    monkeypatch.setattr(discovery.Discovery, "_await_new_promise", long_at_first)
+    monkeypatch.setattr(discovery.Discovery, "_await_news", long_at_first_address)
     addresses = free_addresses(2)
     early = start(addresses[0], peers=addresses)
     wait_until(lambda: bool(pauses), "it pauses")
@@ -175,15 +174,16 @@ def test_without_a_list_a_waiting_node_is_not_opened(start: Start, first_start) 
     assert not status.cluster_id and peer in status.waiting_for
 
 
-def test_a_copy_of_a_waiting_directory_is_another_node(tmp_path: Path) -> None:
+@pytest.mark.parametrize("argument", ["peers", "discover"])
+def test_a_copy_of_a_waiting_directory_is_another_node(tmp_path: Path, argument: str) -> None:
     """A machine's image may be taken while its node waits. If that node's id stayed, the image could later get the vote
     of the member that it has become, without that member's log."""
     own, _ = addresses = free_addresses(2)
-    ReplicatedDict(tmp_path / "original", address=own, peers=addresses).close()
+    ReplicatedDict(tmp_path / "original", address=own, **{argument: addresses}).close()
     shutil.copytree(tmp_path / "original", tmp_path / "image")
     node_ids = set()
     for name in ("original", "image"):
-        with ReplicatedDict[Any, Any](tmp_path / name, address=own, peers=addresses) as d:
+        with ReplicatedDict[Any, Any](tmp_path / name, address=own, **{argument: addresses}) as d:
             node_ids.add(d.status().node_id)
     assert len(node_ids) == 2
 
@@ -246,6 +246,50 @@ def test_an_address_is_corrected_until_the_cluster_exists(tmp_path: Path, start:
         assert d.status().node_id != old_id
     with pytest.raises(ValueError, match=f"belongs to the node {b}"):
         ReplicatedDict(tmp_path / "b", address=other, peers=[a, other])
+
+
+def test_an_address_at_which_nobody_reaches_the_node_is_corrected(tmp_path: Path, start: Start) -> None:
+    """A node that can call its peer, but can't be called, becomes no member, and its peer promises nothing."""
+    a, wrong, right = free_addresses(3)
+    with (
+        start(a, peers=[wrong]) as peer,
+        ReplicatedDict[Any, Any](tmp_path / "b", address=wrong, listen=right, peers=[a]) as d,
+    ):
+        assert_fails_with(peer, f"an answer from {wrong}")
+        assert_fails_with(d, f"{a} to get an answer from {wrong}")
+    start(a, peers=[right])
+    with ReplicatedDict[Any, Any](tmp_path / "b", address=right, peers=[a]) as d:
+        assert d.wait_ready(60)
+
+
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("way_out", ["join", "remove", "another address"])
+def test_added_machines_create_no_cluster(tmp_path: Path, start: Start, way_out: str) -> None:
+    """New nodes that list only each other wait if a cluster has a member at one of their addresses, even after a
+    restart while that cluster is down. The advice of their errors works."""
+    old, added, other, unused = free_addresses(4)
+    with start(old, peers=[unused]) as member, start(unused, peers=[old]):
+        member["order"] = "paid"
+        member.add_peer(added)
+        with start(added, peers=[other]) as d:
+            assert_fails_with(d, f"the cluster of \\S+ has a member at {added}")
+        if way_out == "remove":
+            member.remove_peer(added)
+    with start(added, peers=[other]), start(other, peers=[added]) as d:
+        assert_fails_with(d, f"add \\S+ to peers=.*replidict remove {added} .*empty its directory")
+    path = tmp_path / added.rpartition(":")[2]
+    if way_out == "join":
+        start(old, peers=[unused])
+        start(unused, peers=[old])
+        assert start(added, peers=[old, unused]).get("order", linearizable=True) == "paid"
+        return
+    if way_out == "remove":
+        shutil.rmtree(path)
+    address = added if way_out == "remove" else unused
+    start(other, peers=[address])
+    with ReplicatedDict[Any, Any](path, address=address, peers=[other]) as d:
+        assert d.wait_ready(60)
 
 
 def test_an_address_is_corrected_along_with_join(tmp_path: Path, start: Start) -> None:

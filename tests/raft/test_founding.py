@@ -1,10 +1,15 @@
 """The rules for bootstrapping a cluster by discovery, where the simulator can't tell a violation from bad luck."""
 
+import pytest
+
 from replidict.messages.discovery_messages import ADDRESSES_MAX, Founding, NodeReport, Promises
-from replidict.raft.policy.founding import DEFERRED_ROUNDS, SILENT_ROUNDS, Ask, Newcomer
-from replidict.storage.schema import Identity
+from replidict.raft.policy.founding import DEFERRED_ROUNDS, SILENT_ROUNDS, Ask, Join, Newcomer
+from replidict.storage.directory import InitialState
+from replidict.storage.schema import Identity, Members
 
 FOUNDING = Founding("cluster", "b", 2, ["a:1", "b:1"], ["a", "b"], {"a:1": "a", "b:1": "b"})
+NOT_READY = {"b:1": NodeReport("b", "b:1", "", unreached=["a:1"])}
+"""The answer of a node "b" that has yet to reach "a". So "a" may promise, but makes no proposal of its own."""
 
 
 def newcomer(entered=None, voter_count=2):
@@ -15,7 +20,7 @@ def newcomer(entered=None, voter_count=2):
     )  # fmt: skip
 
 
-def run_round(node, listed, answers, lookup_error=""):
+def run_round(node, listed, answers, lookup_error="", admitted="no"):
     """Run a discovery round that finds the `listed` addresses, which give these `answers`. Return its steps."""
     steps = node.round(listed, lookup_error)
     taken = []
@@ -25,7 +30,7 @@ def run_round(node, listed, answers, lookup_error=""):
             taken.append(step := steps.send(result))
         except StopIteration:
             return taken
-        result = {each: answers.get(each, "refused") for each in step.addresses} if isinstance(step, Ask) else "no"
+        result = {each: answers.get(each, "refused") for each in step.addresses} if isinstance(step, Ask) else admitted
 
 
 def test_a_node_promises_only_if_all_addresses_that_it_knows_now_have_answered():
@@ -34,16 +39,61 @@ def test_a_node_promises_only_if_all_addresses_that_it_knows_now_have_answered()
     """
     node = newcomer()
     assert node.answer(FOUNDING).promises.given == []  # before its first lookup
-    run_round(node, ["b:1", "c:1"], {})
+    run_round(node, ["b:1", "c:1"], NOT_READY | {"c:1": NodeReport("c", "c:1", "")})
     assert node.answer(FOUNDING).promises.given == []  # "c:1" is not part of the proposal
-    run_round(node, ["b:1"], {})
+    run_round(node, ["b:1"], NOT_READY)
     assert node.answer(FOUNDING).promises.given == [FOUNDING]
+
+
+def test_a_node_promises_only_after_it_has_reached_every_address():
+    """A node that can't call the proposer would never learn that the cluster exists. A call from there ends its pause,
+    so that it tries again at once."""
+    node = newcomer()
+    run_round(node, ["b:1"], {})
+    assert node.answer(FOUNDING).promises == Promises()
+    node.note_caller("b:1", "")
+    assert node.has_news
+    run_round(node, ["b:1"], NOT_READY)
+    node.note_caller("b:1", "")
+    assert not node.has_news
+    assert node.answer(FOUNDING).promises.given == [FOUNDING]
+
+
+def test_a_node_that_cannot_be_called_proposes_nothing():
+    """It stores nothing either, so it gets a new id at its next start, and its address can be corrected."""
+    node = newcomer()
+    assert run_round(node, ["b:1"], NOT_READY) == [Ask(["b:1"])]
+    assert node.report().promises == Promises()
+    assert node.waiting_for.startswith("b:1 to get an answer from a:1")
+
+
+def test_a_node_that_a_cluster_expects_creates_no_other_and_joins_only_one_that_it_lists():
+    """The node neither proposes nor promises, and says how to go on. It asks to join once it lists the member."""
+    node = newcomer()
+    node.note_caller("m:1", "old")
+    assert run_round(node, ["b:1"], {"b:1": NodeReport("b", "b:1", "")}) == [Ask(["b:1"])]
+    assert "add m:1 to discover=" in node.waiting_for
+    assert "`replidict remove a:1 --node m:1`" in node.waiting_for
+    assert node.answer(FOUNDING).promises.given == []
+    assert run_round(node, ["m:1"], {"m:1": NodeReport("m", "m:1", "old")})[-1] == Join("m:1", "old")
+
+
+@pytest.mark.parametrize("is_voter", [False, True])
+def test_a_copy_of_a_directory_does_not_join_with_the_vote_of_the_original(is_voter):
+    """A new node is admitted as a learner. If its id has a vote already, another directory has earned that."""
+    entered = []
+    node = newcomer(entered)
+    voters, learners = (["a:1", "b:1"], []) if is_voter else (["b:1"], ["a:1"])
+    admitted = InitialState("cluster", "a", Members(7, voters, learners, FOUNDING.founders))
+    run_round(node, ["b:1"], {"b:1": NodeReport("b", "b:1", "cluster")}, admitted=admitted)
+    assert entered == ([] if is_voter else [admitted])
+    assert ("empty its directory" in node.waiting_for) == is_voter
 
 
 def test_a_late_report_of_the_proposer_does_not_withdraw_a_newer_proposal():
     """A node that has accepted proposal 2 keeps its promise when the proposer reports that proposal 1 is withdrawn."""
     node = newcomer()
-    run_round(node, ["b:1"], {})
+    run_round(node, ["b:1"], NOT_READY)
     node.answer(FOUNDING)  # it accepts proposal 2 of `b`
     run_round(node, ["b:1"], {"b:1": NodeReport("b", "b:1", "", withdrawn=1)})
     assert (node.report().promises.given, node.waiting_for) == ([FOUNDING], "b:1 to finish creating the cluster")
@@ -57,7 +107,7 @@ def test_founders_are_named_by_id_and_a_node_on_a_new_disk_has_to_join():
     member = {"b:1": NodeReport("b", "b:1", "cluster")}
     founder = newcomer(entered)
     wiped = newcomer(entered)
-    run_round(founder, ["b:1"], {})
+    run_round(founder, ["b:1"], NOT_READY)
     founder.answer(FOUNDING)
     # Its last step is a request to join.
     assert run_round(wiped, ["b:1"], member)[-1] == ("b:1", "cluster") and not entered

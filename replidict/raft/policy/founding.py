@@ -19,12 +19,19 @@ Rules:
    answer, and the founders that are gone are not a majority. The other founders then never enter it, so it can never
    elect a leader.
 6. A node records that it is joining before it asks to join. From then on, no founding that includes it can succeed.
+   It records the same if a member that it doesn't list says that the cluster has a member at the node's address. But it
+   never joins a cluster that it doesn't list, because its address may have been reused for another dict.
 7. A node that finds two clusters joins neither.
 8. The founders are placed like any voters (see `votes`), but the proposer must be one of them. So a node that
    would make the placement worse waits for some rounds before it proposes. It can't wait for ever, because the better
    nodes may not know of enough others.
 9. With `peers=`, the founders are exactly the listed nodes, and all of them must have the same list. Such a node asks
    to join only a cluster that has a member at its address. So after a mistake in the list, it can still be a founder.
+10. A node promises only if it has reached every address that it knows, and nobody proposes until all nodes have.
+    Otherwise a node that can't be called would become a member at a wrong address, and leave the others waiting with
+    their promises. A copy of such a node would later vote as a founder, without that founder's log.
+11. A node that joins a cluster has no vote at first. If the cluster has it as a voter although it was no founder, its
+    directory is an old copy of that voter's, and it stays out.
 
 Promises are requested in the order of the node ids. So of several simultaneous proposals, one gets them all.
 """
@@ -109,6 +116,7 @@ class Newcomer:
         self._listed_addresses = self._peers
         self._lookup_error = "" if peers else "it has not returned yet"
         self._proposing = False
+        self._reached = {identity.address}  # the addresses that have answered the last survey
         self._clusters: dict[str, str] = {}  # the cluster that was last found at each address
         self._last_answer_round: dict[str, int] = {}  # the round in which each address last answered
         self._rounds = 0
@@ -121,6 +129,8 @@ class Newcomer:
         """Returns False while this node must give no promise, because its archive may have data."""
         self.in_conflict: list[str] = []
         """If the node has found more than one cluster, the addresses of their members."""
+        self.has_news = False
+        """Whether the next round should begin at once. Any thread may read this."""
 
     # -- answering ----------------------------------------------------------------------------------------------------
 
@@ -149,7 +159,16 @@ class Newcomer:
             leader_priority=self._place.priority,
             peers=self._peers,
             may_agree=self.may_agree(),
+            unreached=sorted(known_addresses - self._reached),
         )
+
+    def note_caller(self, address: str, cluster_id: str) -> None:
+        """Note a call from the node at `address`. If that is a member, it gives its `cluster_id`, and has called
+        because its cluster has a member at this node's address (rule 6)."""
+        if address not in self._reached:
+            self.has_news = True  # it may have just started, and its proposal needs this node to reach it (rule 10)
+        if cluster_id and address not in self._listed_addresses and not self._promises.joining:
+            self._update_promises(joining=cluster_id, expected_by=address)
 
     def answer(self, founding: Founding | None) -> NodeReport:
         """Answer another node with this node's report. If that node proposes a `founding`, first promise to it if
@@ -159,6 +178,7 @@ class Newcomer:
             self._drop_withdrawn_promises({founding.proposer: founding.number - 1})
             if may_promise(self.report(), founding):
                 self._update_promises(given=[*self._promises.given, founding])
+                self.has_news = founding.proposer != self._node_id  # the cluster is about to exist
         return self.report()
 
     def _update_promises(self, **changes: Any) -> None:
@@ -184,8 +204,10 @@ class Newcomer:
         """
         self._listed_addresses = listed
         self._lookup_error = lookup_error
+        self.has_news = False
         answers = yield from self._survey()
         reports = _reports_in(answers)
+        self._reached = {address for address, answer in answers.items() if isinstance(answer, NodeReport)}
         withdrawn = {report.node_id: report.withdrawn for report in reports if not report.cluster_id}
         self._drop_withdrawn_promises(withdrawn)
         self._note_clusters(answers)
@@ -198,6 +220,8 @@ class Newcomer:
             yield from self._join_if_expected(members)
         elif obstacle := obstacle_to_founding(answers) or objection() or _obstacle_in_archives(reports):
             self.waiting_for = obstacle + self._advice_on_earlier_list()
+        elif obstacle := _obstacle_in_links([report for report in reports if report.node_id != self._node_id]):
+            self.waiting_for = obstacle
         else:
             nodes = {report.node_id: report for report in reports}
             yield from self._propose(list(answers), nodes, withdrawn)
@@ -281,16 +305,28 @@ class Newcomer:
         """Ask one member to admit this node, and enter the cluster if it does. Each attempt asks the next member,
         because one of them may be cut off."""
         member = members[self._join_attempts % len(members)]
-        self._update_promises(joining=self._clusters[member])  # from now on, this node promises to no founding (rule 6)
+        # From now on, this node promises to no founding (rule 6).
+        self._update_promises(joining=self._clusters[member], expected_by="")
         waiting_for = f"the cluster of {member} to admit this node"
         if self._join_attempts == 0:  # later attempts keep showing why the last one failed
             self.waiting_for = waiting_for
         self._join_attempts += 1
         result = yield Join(member, self._clusters[member])
-        if isinstance(result, InitialState):
-            self._enter(result)
-        else:
+        if not isinstance(result, InitialState):
             self.waiting_for = f"{waiting_for}: {result}"
+        elif self._is_copy_of_voter(result):
+            self.waiting_for = (
+                f"an operator, because its directory is an old copy of that of a voter in the cluster of {member}. "
+                "The copy has no data: stop this node, and empty its directory"
+            )
+        else:
+            self._enter(result)
+
+    def _is_copy_of_voter(self, admitted: InitialState) -> bool:
+        """Whether the cluster counts this node's vote, although the node has never agreed to create it (rule 11)."""
+        members = admitted.members
+        is_voter = any(members.node_ids.get(name) == self._node_id for name in members.voters)
+        return is_voter and all(founding.cluster_id != admitted.cluster_id for founding in self._promises.given)
 
     def _propose(self, addresses: list[str], nodes: dict[str, NodeReport], withdrawn: dict[str, int]) -> Round:
         """Try to create a cluster, unless this node should leave that to others, or an earlier founding is still open.
@@ -397,6 +433,8 @@ def obstacle_to_founding(answers: Answers) -> str | None:
     reports = _reports_in(answers)
     if difference := _obstacle_in_lists(reports):  # this comes first, because a wrong address never answers
         return difference
+    if expectation := _obstacle_in_expectations(reports):
+        return expectation
     unanswered = [f"{address} ({answer})" for address, answer in sorted(answers.items()) if isinstance(answer, str)]
     if unanswered:
         return f"an answer from {_listing(unanswered)}, without which no cluster is created"
@@ -416,6 +454,30 @@ def _obstacle_in_archives(reports: list[NodeReport]) -> str | None:
     for report in reports:
         if not report.may_agree:
             return f"the archive of {report.address}, which is not known to be empty. That node's status says why"
+    return None
+
+
+def _obstacle_in_links(reports: list[NodeReport]) -> str | None:
+    """Return what a founding has to wait for if one of these nodes has not reached all others, or None (rule 10)."""
+    for report in reports:
+        if report.unreached:
+            return (
+                f"{report.address} to get an answer from {_listing(report.unreached)}. Every node must be able to "
+                "connect to every other one. That node's status says why it can't"
+            )
+    return None
+
+
+def _obstacle_in_expectations(reports: list[NodeReport]) -> str | None:
+    """Return what to wait for if a cluster that these nodes don't list expects one of them, or None (rule 6)."""
+    for report in reports:
+        member = report.promises.expected_by
+        if member and member not in report.known:
+            return (
+                f"an operator, because the cluster of {member} has a member at {report.address}. To join that cluster, "
+                f"add {member} to {'peers=' if report.peers else 'discover='}. To create another one, run `replidict "
+                f"remove {report.address} --node {member}`, then stop {report.address} and empty its directory"
+            )
     return None
 
 
@@ -464,6 +526,8 @@ def may_promise(report: NodeReport, founding: Founding) -> bool:
     proposer_is_founder = founding.proposer in founding.founders.values()
     if not is_asked or not proposer_is_founder or not report.may_agree:
         return False
+    if report.unreached:
+        return False  # it might never find out that the cluster exists (rule 10)
     fixed_founders = sorted(founding.founders) if founding.is_fixed else []
     if fixed_founders != report.peers:
         return False  # the proposer has another `peers=` than the node, or only one of them has that (rule 9)

@@ -259,16 +259,14 @@ def test_a_program_that_attached_before_the_founding_survives_its_node_process(s
     assert d["from 1"] == 1
 
 
-def test_a_waiting_node_keeps_its_id_and_needs_discover_to_be_opened(start, tmp_path):
-    """The directory of a node that is still waiting for a cluster can't be opened as a cluster by itself. With
-    `discover=`, it has the same node id."""
+def test_a_waiting_node_needs_discover_to_be_opened(start, tmp_path):
+    """The directory of a node that is still waiting for a cluster can't be opened as a cluster by itself."""
     addresses = free_addresses(2)
     first, _ = addresses
-    with start(first, addresses, "node") as d:
-        node_id = d.status().node_id
+    start(first, addresses, "node").close()
     with pytest.raises(ValueError, match="give that argument again"):
         ReplicatedDict(tmp_path / "node", address=first)
-    assert start(first, addresses, "node").status().node_id == node_id
+    assert not start(first, addresses, "node").status().cluster_id
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from replidict import RemovedError, ReplicatedDict, ReplidictError
+from replidict import NotCommitted, RemovedError, ReplicatedDict, ReplidictError
 from replidict.addresses import split_address
 from replidict.node.cluster.rivals import RivalCheck
 from replidict.storage.offline import inspect
@@ -39,7 +39,9 @@ def machines(tmp_path):
 
 @pytest.fixture
 def twins(machines):
-    """Machines 0 and 1, restored from one backup. Machine 1 has the higher node id, so it gives up without waiting."""
+    """Machines 0 and 1, restored from one backup. Machine 1 has the higher node id, so it gives up without waiting.
+    Each would take writes by itself, because it has `voter_count=1`."""
+    machines.arguments["voter_count"] = 1
     machines.create_backup()
     paths = [machines.root / name for name in "ab"]
     for path, address in zip(paths, machines.addresses, strict=False):
@@ -299,12 +301,15 @@ def test_a_node_opens_if_it_learns_nothing(twins, trouble):
 
 @pytest.mark.slow
 def test_a_majority_that_returns_later_is_reported(machines):
-    """Nothing can tell lost machines from a majority that returns later. Both clusters then report the other."""
+    """Nothing can tell lost machines from a majority that returns later. Only that majority takes writes, and both
+    clusters report the other."""
     machines.create_cluster()
     machines.stop(*ALL)
     machines.restore(0)
-    machines.start(0)["new"] = True
+    restored = machines.start(0)
     leader_of([machines.start(1), machines.start(2)])["late"] = True
+    with pytest.raises(NotCommitted, match="restored or recovered"):
+        restored.set("new", True, timeout=0.5)
     wait_until(lambda: all(d.status().other_cluster for d in machines.nodes.values()), "all report it")
 
 
