@@ -26,6 +26,10 @@ class _Brief(reprlib.Repr):
 
     repr_bytearray = repr_bytes
 
+    def repr_frozendict(self, x: frozendict[Any, Any], level: int) -> str:
+        """Show the first items, sorted like those of a dict. Equal keys then have the same lock (see `lock_of`)."""
+        return f"frozendict({self.repr_dict(dict(x), level)})"
+
 
 def brief(value: Any) -> str:
     """Return the shortened `repr` of a value for a message. Never raises."""

@@ -26,6 +26,7 @@ from hypothesis import strategies as st
 
 from replidict.errors import EncodingError
 from replidict.fsm.values.codec import (
+    LABEL,
     Oversized,
     decode,
     decode_key,
@@ -35,7 +36,7 @@ from replidict.fsm.values.codec import (
     is_portable,
     least_size,
 )
-from replidict.fsm.values.decoding import MAX_DEPTH
+from replidict.fsm.values.decoding import MAX_DEPTH, count_frozendicts
 from replidict.text import brief
 from tests.support.values import (
     any_text,
@@ -275,6 +276,7 @@ WRAPS: list[Callable[[Any], Any]] = [
     lambda v: {1: v},
     lambda v: {v: 1} if isinstance(v, int) else {(): v},
     lambda v: frozenset([v]),
+    lambda v: frozendict(a=v),
 ]
 
 
@@ -340,6 +342,8 @@ def test_a_stack_without_room_is_an_encoding_error() -> None:
         (set(), "set"),
         (bytearray(), "bytearray"),
         ((1, ([],)), "list"),
+        (frozendict(a=[]), "list"),
+        (frozendict({math.nan: 1}), "NaN"),
         (dt.datetime(2024, 1, 1, tzinfo=ZoneInfo("Europe/Paris")), "timezone.utc"),
         ((dt.time(tzinfo=ZoneInfo("Europe/Paris")),), "timezone.utc"),
     ],
@@ -391,6 +395,8 @@ GOLDEN: list[tuple[Any, str]] = [
     ({2: 1, b"k": 2}, "820201c4016b02"),
     ({(1,): 1, "a": 2}, "c7090694d503910101a16102"),
     ({2**70: 1}, "c70e0692c7090140000000000000000001"),
+    (frozendict(b=1, a=[]), "c7070e94a16201a16190"),
+    (frozendict(), "d40e90"),
     ({3, 1, "a"}, "c70504930103a161"),
     (frozenset([(2,), 1]), "c706059201d5039102"),
     (Decimal("-1.50E+9"), "d7072d312e3530452b39"),
@@ -559,3 +565,19 @@ def test_a_zone_makes_a_time_or_a_container_unportable() -> None:
         moment = dt.datetime(2024, 1, 1, tzinfo=ZoneInfo(name))
         for value in (moment, moment.timetz(), {"at": [(1, moment)]}):
             assert not is_portable(encode(value)), value
+
+
+@pytest.mark.parametrize(
+    ("value", "count"),
+    [
+        (frozendict(), 1),
+        (["x" * 40, 1.5, 2**70, b"\xc1", {(1, frozenset([frozendict(a=frozendict())])): None}], 2),
+        ([dt.date(2020, 1, 1), frozendict(a="x" * 300), frozendict(a=bytes(70_000))], 2),
+        ([encode(frozendict()), bytearray(encode(frozendict())), 0xD40E90], 0),
+    ],
+)
+def test_frozendicts_are_counted_without_decoding(value: Any, count: int) -> None:
+    """They are found at any depth. Bytes and numbers that look like one don't count, nor do a custom codec's."""
+    data = encode(value)
+    assert count_frozendicts(data) == count and count_frozendicts(LABEL + b"\0" + data) == 0
+    assert all(count_frozendicts(data[:end]) <= count for end in range(100))

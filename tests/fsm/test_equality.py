@@ -7,8 +7,8 @@ import sys
 import threading
 from contextvars import copy_context
 from decimal import Decimal, FloatOperation, localcontext
-from functools import cache
-from itertools import product
+from functools import cache, partial
+from itertools import pairwise, product
 from random import Random
 from typing import Any
 from unittest import mock
@@ -80,6 +80,38 @@ def test_values_are_equal_as_they_are_to_python(left: Any, right: Any) -> None:
     assert equal(encode(left), encode(right)) is (left == right)
     with mock.patch("replidict.fsm.values.equality._quick", side_effect=RecursionError):
         assert equal(encode(left), encode(right)) is (left == right)
+
+
+def _random_hashable(random: Random, depth: int) -> Any:
+    """Return one of so few values that two of them are often equal, although their types or orders differ."""
+    if not depth or random.random() < 0.3:
+        return random.choice([1, 1.0, True, Decimal(1), "a"])
+    pairs = [(_random_hashable(random, depth - 1), _random_hashable(random, depth - 1)) for _ in range(2)]
+    return random.choice([frozendict, frozendict, frozendict, frozenset, tuple])(pairs[: random.randint(0, 2)])
+
+
+def test_frozendicts_compare_as_in_python() -> None:
+    """As keys, as values and in sets, and with the dicts, sets and tuples that have the same items."""
+    random = Random(0)
+    keys = [_random_hashable(random, random.randint(1, 2)) for _ in range(60)]
+    dicts = [dict(key) for key in keys if type(key) is frozendict]
+    keys += [frozendict(reversed(each.items())) for each in dicts if len(each) > 1]
+    for left, right in product(keys, repeat=2):
+        assert (canonical_key_of(left) == canonical_key(encode_key(right))) is (right in {left}), (left, right)
+    values = [*keys, *dicts, *({key} for key in keys), *(frozendict(a=[each]) for each in dicts)]
+    values.sort(key=lambda value: len(encode(value)))
+    for left, right in [*pairwise(values), *zip(dicts, map(frozendict, dicts), strict=True)]:
+        assert results_on_both_paths("_quick", equal, encode(left), encode(right)) == {left == right}, (left, right)
+
+
+def test_below_its_level_a_frozendict_is_not_a_value() -> None:
+    """A token can store any bytes through a node of 2.0.0, and all members must then compare them as that node does."""
+    as_before = partial(equal, knows_frozendict=False)
+    frozen = encode(frozendict(a=float("nan")))
+    assert as_before(frozen, frozen) and not as_before(encode([float("nan"), frozendict()]), encode(1))
+    assert as_before(encode([frozen, 1]), encode([frozen, 1.0]))
+    for left, right in [(frozen, encode(1)), (encode({"a": 1}), encode(frozendict(a=1)))]:
+        assert results_on_both_paths("_quick", as_before, left, right) == {"refused"}
 
 
 def test_a_trap_of_this_machine_makes_no_difference() -> None:

@@ -112,6 +112,7 @@ def test_other_values_are_shown_as_json(d: Dict, client: TestClient) -> None:
         ([1, "a", [None]], '[1, "a", [null]]'),
         ((1, (2,)), "[1, [2]]"),
         ({"b": 1, "a": {"c": 2}}, '{"b": 1, "a": {"c": 2}}'),
+        (frozendict(b=1, a=frozendict(c=10**30)), '{"b": 1, "a": {"c": 1' + "0" * 30 + "}}"),
         ({3, 1, 2}, "[1, 2, 3]"),
         (frozenset({"b", "a"}), '["a", "b"]'),
         (Decimal("9.90"), '"9.90"'),

@@ -48,7 +48,13 @@ def scalars(zones: st.SearchStrategy[Any], nan: bool) -> st.SearchStrategy[Any]:
 
 def nested(leaves: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     return st.recursive(
-        leaves, lambda inner: st.lists(inner, max_size=4).map(tuple) | st.frozensets(inner, max_size=4), max_leaves=6
+        leaves,
+        lambda inner: st.one_of(
+            st.lists(inner, max_size=4).map(tuple),
+            st.frozensets(inner, max_size=4),
+            st.dictionaries(inner, inner, max_size=2).map(frozendict),
+        ),
+        max_leaves=6,
     )
 
 
@@ -61,6 +67,7 @@ values = st.recursive(
         st.lists(inner, max_size=4).map(tuple),
         st.dictionaries(hashables, inner, max_size=4),
         st.dictionaries(st.text(max_size=3), inner, max_size=4),
+        st.dictionaries(hashables, inner, max_size=4).map(frozendict),
         st.sets(hashables, max_size=4),
         st.frozensets(hashables, max_size=4),
     ),
@@ -106,7 +113,7 @@ def exactly_equal(a: Any, b: Any) -> bool:
         return struct.pack("d", a) == struct.pack("d", b)
     if isinstance(a, Decimal):
         return str(a) == str(b)
-    if isinstance(a, dict):
+    if isinstance(a, dict | frozendict):
         return len(a) == len(b) and all(map(exactly_equal, list(a.items()), list(b.items())))
     if isinstance(a, (set, frozenset)):
         return len(a) == len(b) and all(any(exactly_equal(x, y) for y in b) for x in a)

@@ -9,6 +9,7 @@ from replidict.api.replicated_dict import ReplicatedDict, SubDict
 from replidict.client.connected_runner import ConnectedRunner
 from replidict.errors import ClosedError, EncodingError, TooLarge
 from replidict.fsm.access.rights import Touch
+from replidict.fsm.values.decoding import count_frozendicts
 from replidict.local_copy.waiting import wait_while
 
 
@@ -27,12 +28,12 @@ def encoded(d: ReplicatedDict[str, Any], value: Any) -> bytes:
 
 
 def can_encode(d: ReplicatedDict[str, Any], value: Any) -> bool:
-    """Whether the dict's codec accepts a value, however large it is. Never blocks."""
+    """Whether the dict's codec accepts a value, however large it is, and at every feature level. Never blocks."""
     try:
-        d._core.codec.encode(value)
+        data = d._core.codec.encode(value)
     except EncodingError as error:
         return isinstance(error, TooLarge)
-    return True
+    return not count_frozendicts(data)
 
 
 def expects_confirmation(d: ReplicatedDict[Any, Any]) -> bool:

@@ -1,14 +1,16 @@
 """Prepares plain data for msgspec, which reads a `NamedTuple` only from a list, whereas it is stored as a dict."""
 
 import re
+from collections.abc import Mapping
 from typing import Any, Final
 
 from msgspec import inspect as schema
 
 from replidict.calls.typed.plain_data import Mismatch, at
+from replidict.fsm.values.codec import MAPPINGS
 
 _RECORDS: Final = (schema.NamedTupleType, schema.DataclassType, schema.StructType, schema.TypedDictType)
-_MAPPINGS: Final = (schema.DictType, schema.FrozenDictType)
+_DICTS: Final = (schema.DictType, schema.FrozenDictType)
 
 
 def _bare(node: schema.Type) -> schema.Type:
@@ -16,7 +18,7 @@ def _bare(node: schema.Type) -> schema.Type:
 
 
 def _is_stored_as_dict(node: schema.Type) -> bool:
-    return isinstance(node, (*_RECORDS, *_MAPPINGS)) and not getattr(node, "array_like", False)
+    return isinstance(node, (*_RECORDS, *_DICTS)) and not getattr(node, "array_like", False)
 
 
 def is_ambiguous(union: schema.UnionType) -> bool:
@@ -32,7 +34,7 @@ def _member_for(data: Any, union: schema.UnionType) -> schema.Type:
 
 def _fits(data: Any, member: schema.Type) -> bool:
     """Whether a dict, a list or a set has the shape of a union's member, and its tag if it has one."""
-    if isinstance(data, dict):
+    if isinstance(data, MAPPINGS):
         has_shape = _is_stored_as_dict(member)
     else:
         has_shape = isinstance(member, schema.CollectionType | schema.TupleType) or getattr(member, "array_like", False)
@@ -40,20 +42,20 @@ def _fits(data: Any, member: schema.Type) -> bool:
         return False
     if not isinstance(member, schema.StructType) or member.tag is None:
         return True
-    tag = data.get(member.tag_field) if isinstance(data, dict) else next(iter(data), None)
+    tag = data.get(member.tag_field) if isinstance(data, MAPPINGS) else next(iter(data), None)
     return member.tag == tag
 
 
 def with_lists(data: Any, node: schema.Type, names: dict[str, str], path: str = "$") -> Any:
     """Return the data with a list in place of each `NamedTuple`'s dict. Adds the name of each position in such a list
     to `names`, under the path that msgspec would report."""
-    if not isinstance(data, dict | list | tuple | set | frozenset):
+    if not isinstance(data, (*MAPPINGS, list, tuple, set, frozenset)):
         return data
     node = _bare(node)
     if isinstance(node, schema.UnionType):
         node = _member_for(data, node)
-    if isinstance(data, dict):
-        if isinstance(node, _MAPPINGS):
+    if isinstance(data, MAPPINGS):
+        if isinstance(node, _DICTS):
             return {key: with_lists(item, node.value_type, names, f"{path}[...]") for key, item in data.items()}
         if not isinstance(node, _RECORDS):
             return data
@@ -70,7 +72,7 @@ def with_lists(data: Any, node: schema.Type, names: dict[str, str], path: str = 
     ]
 
 
-def _as_list(data: dict[Any, Any], node: schema.NamedTupleType, names: dict[str, str], path: str) -> list[Any]:
+def _as_list(data: Mapping[Any, Any], node: schema.NamedTupleType, names: dict[str, str], path: str) -> list[Any]:
     """Return the fields of a `NamedTuple` in order, and add them to `names`. Raises `Mismatch` if one is missing."""
     for position, field in enumerate(node.fields):
         names[f"{path}[{position}]"] = field.name

@@ -6,6 +6,8 @@ Rules:
 2. A part may come back with another value, as when a validator normalizes it. That is harmless if nothing of it is
    lost, if it would come back the same without the class's serializers, and if a second round trip changes nothing
    more.
+3. A `frozendict` is stored as a dict, unless it would then come back as one, as in a field of type `Any`. Such a value
+   is stored with its frozendicts, if the codec is the built-in one and the cluster's feature level allows it.
 """
 
 from collections.abc import Callable, Mapping, Set
@@ -14,8 +16,10 @@ from typing import Any, NamedTuple
 
 from replidict.calls.typed.conversion import Converter, guarded
 from replidict.calls.typed.differences import Difference, differences
-from replidict.calls.typed.plain_data import Mismatch, fields_of, parts, without_root
+from replidict.calls.typed.plain_data import SEQUENCES, Mismatch, fields_of, parts, thawed, without_root
 from replidict.errors import EncodingError
+from replidict.fsm.values.codec import MAPPINGS
+from replidict.fsm.values.decoding import count_frozendicts
 
 
 class Trip(NamedTuple):
@@ -33,8 +37,16 @@ class Trip(NamedTuple):
 class RoundTrips:
     """Encodes values of one type, and reads them back. The methods raise `Mismatch` or `EncodingError`."""
 
-    def __init__(self, converter: Converter, encode: Callable[[Any], bytes], decode: Callable[[bytes], Any]) -> None:
-        """`encode` and `decode` convert between plain data and bytes."""
+    def __init__(
+        self,
+        converter: Converter,
+        encode: Callable[[Any], bytes],
+        decode: Callable[[bytes], Any],
+        refuses_frozendicts: Callable[[], bool] | None,
+    ) -> None:
+        """`encode` and `decode` convert between plain data and bytes. `refuses_frozendicts` tells whether the cluster
+        does so. It is None for a custom codec."""
+        self._refuses_frozendicts = refuses_frozendicts
         self._converter = converter
         self._encode = encode
         self._decode = decode
@@ -65,7 +77,26 @@ class RoundTrips:
     def _read_back(self, value: Any, data: Any) -> Trip:
         """Encode `data`, the plain form of `value`, load it again, and compare. Raises `Mismatch` if a class
         changes."""
+        if self._refuses_frozendicts is None:
+            return self._load(value, data, self._encode(thawed(data)))
         encoded = self._encode(data)
+        if not (written := count_frozendicts(encoded)):
+            return self._load(value, data, encoded)
+
+        # Choose between the two forms of rule 3.
+        try:
+            with_dicts = self._load(value, data, self._encode(thawed(data)))
+        except Mismatch:
+            return self._load(value, data, encoded)
+        read = guarded(_frozendicts_in, with_dicts.back)
+        if read < written and not self._refuses_frozendicts():
+            with suppress(Mismatch):
+                with_frozendicts = self._load(value, data, encoded)
+                if guarded(_frozendicts_in, with_frozendicts.back) > read:
+                    return with_frozendicts
+        return with_dicts
+
+    def _load(self, value: Any, data: Any, encoded: bytes) -> Trip:
         back = self._converter.load(self._decode(encoded))
         found = guarded(differences, value, back)
         for each in found:
@@ -108,12 +139,12 @@ class RoundTrips:
         restored = {
             step: self._restore_own_data(part, back_parts[step], data[step]) for step, part in value_parts.items()
         }
-        if isinstance(data, dict):
+        if isinstance(data, MAPPINGS):
             return data | restored | self._omitted_fields(value, back, data)
         items = [restored.get(position, item) for position, item in enumerate(data)]
         return type(data)(items)
 
-    def _omitted_fields(self, value: Any, back: Any, data: dict[Any, Any]) -> dict[Any, Any]:
+    def _omitted_fields(self, value: Any, back: Any, data: Mapping[Any, Any]) -> dict[Any, Any]:
         """Return the own data of the fields that a serializer has left out, unless they came back unchanged anyway."""
         fields = fields_of(value) or {}
         back_fields = fields_of(back) or {}
@@ -131,6 +162,15 @@ class RoundTrips:
             return again(trip.back).found
         except Mismatch, EncodingError:
             return trip.found
+
+
+def _frozendicts_in(value: Any) -> int:
+    """Return how many frozendicts a value contains, at any depth."""
+    if (fields := fields_of(value)) is not None:
+        return sum(map(_frozendicts_in, fields.values()))
+    if isinstance(value, Mapping):
+        return isinstance(value, frozendict) + sum(map(_frozendicts_in, value.items()))
+    return sum(map(_frozendicts_in, value)) if isinstance(value, (*SEQUENCES, Set)) else 0
 
 
 def _lost(trip: Trip) -> list[Difference]:

@@ -5,7 +5,7 @@ Rules:
 1. Values that JSON supports are written as they are. Any other value becomes an object with one member, whose name is a
    "$" followed by the type: {"$date": "2026-12-24"}.
 2. A dict that would look like such an object, or has keys that are not strings, is written as {"$dict": [[key, value],
-   ...]}.
+   ...]}. A `frozendict` is always written as such pairs, under "$frozendict".
 3. If a value can't be represented exactly as text, such as a time whose UTC offset has a name, its MessagePack encoding
    is written in Base64: {"$msgpack": "..."}.
 """
@@ -57,6 +57,10 @@ def _require_list(content: Any) -> list[Any]:
     return content
 
 
+def _from_pairs(content: Any) -> dict[Any, Any]:
+    return unique_members([*map(_require_list, _require_list(content))])
+
+
 def _text_of(value: Any) -> str:
     """Return the text form of a value that has no JSON type. The name of a `ZoneInfo` follows in brackets, as in RFC
     9557."""
@@ -73,7 +77,8 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     "datetime": partial(_from_iso, dt.datetime),
     "time": partial(_from_iso, dt.time),
     "float": float,
-    "dict": lambda pairs: unique_members([*map(_require_list, _require_list(pairs))]),
+    "dict": _from_pairs,
+    "frozendict": lambda pairs: frozendict(_from_pairs(pairs)),
     "tuple": lambda items: tuple(_require_list(items)),
     "set": lambda items: set(_require_list(items)),
     "frozenset": lambda items: frozenset(_require_list(items)),
@@ -100,7 +105,8 @@ def to_tagged(value: Any) -> Any:
         has_text_keys = all(type(key) is str and is_utf8(key) for key in value)
         if has_text_keys and not _is_tag(value):
             return {key: to_tagged(item) for key, item in value.items()}
-        return {"$dict": [[to_tagged(key), to_tagged(item)] for key, item in value.items()]}
+    if kind in (dict, frozendict):
+        return {f"${kind.__name__}": [[to_tagged(key), to_tagged(item)] for key, item in value.items()]}
     if kind in (tuple, set, frozenset):
         items = value if kind is tuple else sorted(value, key=encode)
         return {f"${kind.__name__}": [*map(to_tagged, items)]}

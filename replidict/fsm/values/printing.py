@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from replidict.fsm.values.codec import encode
+from replidict.fsm.values.codec import MAPPINGS, encode
 from replidict.text import MAX_INT_BITS
 
 LEAF_BITS = 4096
@@ -29,7 +29,7 @@ def to_json(value: Any, max_bits: int | None = None) -> str:
     `ValueError` for an int with more than `max_bits` bits.
     """
     kind = type(value)
-    if kind is dict:
+    if kind in MAPPINGS:
         if not all(type(key) is str for key in value):
             raise TypeError("JSON can't represent a dict with keys that are not str")
         return "{" + ", ".join(f"{_json_scalar(key)}: {to_json(item, max_bits)}" for key, item in value.items()) + "}"
@@ -69,6 +69,8 @@ def literal(value: Any) -> str:
         return f"{{{_literals(value)}}}"
     if kind is frozenset and value:
         return f"frozenset({{{_literals(value)}}})"
+    if kind is frozendict and value:
+        return f"frozendict({literal(dict(value))})"
     return repr(value)
 
 

@@ -35,9 +35,10 @@ from replidict.fsm.access.rights import Access, Touch
 from replidict.fsm.access.tokens import TokenRecord
 from replidict.fsm.access.touches import LONG_KEY, is_slow_key, key_touch
 from replidict.fsm.access.work import BATCH_WORK, count_keys, work_of
+from replidict.fsm.frozendicts import carries_frozendict
 from replidict.fsm.outcomes import BatchApplied, Refusal, SessionOpened
 from replidict.fsm.values.codec import LABEL, decode_key, encode_key
-from replidict.fsm.values.decoding import has_more_parts
+from replidict.fsm.values.decoding import FROZENDICT_LEVEL, has_more_parts
 from replidict.messages import copy_messages as msg
 from replidict.messages import effects as fx
 from replidict.messages.queries import Find, Query, pack_text, unpack_text
@@ -401,14 +402,19 @@ class TokenFeed(EffectFeed):
         return False
 
     def _is_too_new(self, operation: cmd.Operation) -> bool:
-        return operation.needed_level() > self._machine.level
+        return self._needed_level(operation) > self._machine.level
+
+    def _needed_level(self, operation: cmd.Operation) -> int:
+        if self._machine.level < FROZENDICT_LEVEL and carries_frozendict(operation):
+            return FROZENDICT_LEVEL
+        return operation.needed_level()
 
     def _checked(self, operation: cmd.Operation) -> cmd.Operation:
         """Return the operation, or a `RefusedWrite` in its place if it needs a higher feature level than the cluster
         has, or has a key or value that is malformed or too large."""
         if self._is_too_new(operation):
             return cmd.RefusedWrite(
-                f"NotCommitted: the cluster has not reached feature level {operation.needed_level()}"
+                f"NotCommitted: the cluster has not reached feature level {self._needed_level(operation)}"
             )
         try:
             check_encoded(operation, self._options)
