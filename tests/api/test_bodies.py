@@ -15,6 +15,7 @@ import pytest
 from replidict import ReplicatedDict, TransactionConflict
 from replidict.api.bodies import OpenBody
 from replidict.calls.keyspace import Keyspace
+from replidict.fsm.queues import key_of
 from tests.support.aio import in_a_loop
 from tests.support.clusters import QUICK, alone, emptied
 from tests.support.concurrency import in_child, in_threads, write_concurrently
@@ -378,6 +379,32 @@ def test_a_read_through_the_dict_is_checked(d, name):
             assert conflicts(d, read, f"{prefix}k") and not conflicts(d, read, "unrelated")
     d.delete_many(["a/k", "b/k", "result"])
     assert conflicts(d, partial(READS[name], d), "k") and not conflicts(d, partial(READS[name], d), None)
+
+
+@pytest.mark.parametrize("name", ["len of a queue", "len", "last", "read", "read a page"])
+def test_a_stream_and_the_length_of_a_queue_are_checked(d, name):
+    """The transaction conflicts with a new entry, and not with one of a nested stream or queue."""
+    for prefix in PREFIXES:
+        entries = f"{name}/"
+        stream = d.sub(prefix).stream(entries)
+        read = {
+            "len of a queue": partial(len, d.sub(prefix).queue(entries)),
+            "len": stream.__len__,
+            "last": partial(getattr, stream, "last"),
+            "read": stream.read,
+            "read a page": partial(stream.read, after=1, limit=1),
+        }[name]
+        assert not conflicts(d, read, key_of(f"{prefix}{entries}nested/", 1))
+        assert conflicts(d, read, key_of(prefix + entries, 2))
+        assert conflicts(d, read, key_of(prefix + entries, 3)) == (name != "read a page")
+
+
+def test_the_states_of_jobs_are_refused(d):
+    """They change without a revision, so no commit could check them."""
+    jobs = d.queue("jobs/")
+    for read in (jobs.counts, jobs.scan, d.queues):
+        with pytest.raises(RuntimeError, match=r"`len\(queue\)`"), d.transaction():
+            read()
 
 
 def test_an_absent_key_and_a_count_are_checked(d):

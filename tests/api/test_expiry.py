@@ -368,30 +368,6 @@ def test_without_deadlines_nothing_ticks(tmp_path: Path) -> None:
         assert copy_of(d).cluster_clock.next_deadline() == float("inf")
 
 
-@pytest.mark.slow
-def test_a_reboot_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If all machines are rebooted, the downtime doesn't count towards ttls. The key expires later as usual, and the
-    lock that was held before can be acquired with a higher token."""
-    monkeypatch.setattr("replidict.node.lifecycle.node_runner.boot_id", iter(["first boot", "second boot"]).__next__)
-    with ReplicatedDict[str, int](tmp_path / "n") as d:
-        begun = time.monotonic()
-        d.set("k", 1, ttl=900)
-        lock = d.lock("x", ttl=900)
-        assert lock.acquire()
-        token = d.locks()[0].token
-    stopped_at = time.monotonic()
-    time.sleep(1.2)
-    restarted_at = time.monotonic()
-    with ReplicatedDict[str, int](tmp_path / "n") as d:
-        left = d.ttl("k") or 0
-        uptime = time.monotonic() - begun - (restarted_at - stopped_at)
-        assert 899.9 - uptime <= left <= 900.1
-        with d.lock("x") as held:
-            assert held.token > token
-        advance_clock(d, 901)
-        wait_until(lambda: "k" not in d, "it has expired")
-
-
 # -- leases ------------------------------------------------------------------------------------------------------------
 
 

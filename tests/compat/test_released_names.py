@@ -27,7 +27,10 @@ DATA = Path(__file__).parent / "data"
 RELEASES = sorted(names.parent.name for names in DATA.glob("*/names"))
 
 
-EXPLAINED: dict[str, str] = {}
+EXPLAINED = {
+    r"^async replidict\.aio\.Queue\.cancel$": "it still returns a coroutine, unless it is given a transaction",
+    r"\.Queue\.cancel: number|\.Queue\.cancel: job, which": "the argument is called job: a listed break",
+}
 """Patterns for the recorded lines that no longer hold, and why that breaks no program or is a listed break."""
 
 

@@ -52,9 +52,8 @@ def test_downtime_counts(path, shift_clock):
 
 
 @pytest.mark.parametrize("boot_id", ["another", None])
-def test_nothing_counts_after_a_reboot(path, shift_clock, monkeypatch, boot_id):
-    """Downtime doesn't count towards ttls if the boot id has changed or is unknown, because the clock may be that of
-    another machine."""
+def test_the_boot_clock_does_not_count_after_a_reboot(path, shift_clock, monkeypatch, boot_id):
+    """If the boot id has changed or is unknown, the boot clock may be that of another machine."""
     shift_clock(HOUR)
     monkeypatch.setattr(node_runner, "boot_id", lambda: boot_id)
     assert hours_counted(path) == 0
@@ -62,7 +61,7 @@ def test_nothing_counts_after_a_reboot(path, shift_clock, monkeypatch, boot_id):
 
 def test_short_runs_add_up_without_a_boot_id(path, monkeypatch):
     """Without a boot id, the time for which a node was open counts towards ttls, even if the runs were too short to log
-    a `Tick`. The time between runs doesn't."""
+    a `Tick`. The boot clock's time between runs doesn't."""
     shift = 0
     monkeypatch.setattr(node_runner, "boot_id", lambda: None)
     monkeypatch.setattr(node_runner, "clock", lambda: operating_system.clock() + shift)
@@ -111,7 +110,7 @@ def test_a_directory_that_was_taken_away_is_left_alone(d, tmp_path, replaced):
 
 
 def test_the_wall_clock_does_not_count(path, monkeypatch):
-    """Setting the date changes no ttl."""
+    """Without a reboot, setting the date changes no ttl."""
     monkeypatch.setattr("time.time", lambda: 4e9)
     assert hours_counted(path) == 0
 

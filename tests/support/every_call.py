@@ -147,6 +147,7 @@ async def jobs(d, n):
     await do(queue.retry(number))
     await do((await do(queue.get())).done())
     await do(queue.cancel(await do(queue.put(n, delay=ttl(n)))))
+    await do(queue.cancel(name(n)))
     _sync(d).queue(name(n)).counts()
     _sync(d).queues()
     await do(d.usage(name(n)))
