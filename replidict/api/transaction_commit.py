@@ -37,6 +37,8 @@ class Commit:
         """The revision at which these ranges were read, or 0 if they must be checked in any case."""
         self.expiries: list[tuple[bytes, int | None, bool]] = []
         """The deadlines and leases on which the command depends, as in `TransactWithExpiries`."""
+        self.codecs: dict[cmd.Increment, ValueCodec] = {}
+        """The codecs of the views through which increments were made. Any other increment has that of the commit."""
 
     def expect(self, key: Hashable, revision: int | None) -> None:
         """Add a check that the key has this revision. If `revision` is None, the check is that the key is absent."""
@@ -64,10 +66,10 @@ class Commit:
         If the error is `OutcomeUnknown`, the writes may have been applied. After any other error, nothing was written.
         """
         transaction, size = self.operation()
-        if self._codec.is_faithful or not any(isinstance(write, cmd.Increment) for write in self.writes):
+        if not any(isinstance(write, cmd.Increment) and self._needs_sum(write) for write in self.writes):
             result = yield from waiter.write(Prepared(fenced(transaction, fence), size), seconds)
         else:
-            # The state machine can't add numbers of a custom codec, so compute the sums here, and retry if they change.
+            # Compute the sums here, and retry if the numbers change.
             no_op = self._prepare(cmd.Transact([], []), fence)
             subject = "what this transaction increments"
             prepare = partial(self._prepare_with_sums, waiter, transaction, fence, seconds)
@@ -81,6 +83,11 @@ class Commit:
         assert isinstance(result, int)
         return result
 
+    def _needs_sum(self, increment: cmd.Increment) -> bool:
+        """Whether the state machine can't make this increment. It knows neither custom codecs nor types, and a
+        transaction has no write that gives a ttl only to a new key."""
+        return isinstance(increment, cmd.IncrementExpiring) or not self.codecs.get(increment, self._codec).is_faithful
+
     def _prepare_with_sums(
         self, waiter: Waiter, transaction: cmd.Transact, fence: tuple[str, int] | None, seconds: float
     ) -> Steps[tuple[Prepared, None]]:
@@ -92,7 +99,8 @@ class Commit:
             changed = (yield from self._changed_expiries(waiter, seconds)) or None
         if changed is not None:
             raise conflict([keyspace.decode(key) for key in changed])
-        summed = yield from with_sums(waiter, transaction, keyspace, self._codec.for_view(keyspace.whole), seconds)
+        codec = self._codec.for_view(keyspace.whole)
+        summed = yield from with_sums(waiter, transaction, keyspace, lambda each: self.codecs.get(each, codec), seconds)
         return self._prepare(summed, fence), None  # `send` needs no answer besides the result of the write
 
     def _changed_expiries(self, waiter: Waiter, seconds: float) -> Steps[list[bytes]]:

@@ -6,10 +6,12 @@ Rules:
    raises `Changed`, which aborts the body.
 2. When the command is applied, the state machine checks that everything that the body read is still unchanged.
 3. A key that was only written is not checked. A key that was found absent must still be absent.
+4. An increment with `returning=False` is only a write, until the body reads its key.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import cached_property
 from typing import Any
 
 from sortedcontainers import SortedDict
@@ -17,7 +19,9 @@ from sortedcontainers import SortedDict
 from replidict.api.bodies import BodyState, bypass_error, calling_transaction
 from replidict.api.scheduling.records import FOLDER
 from replidict.api.transaction_commit import Commit, conflict
+from replidict.api.views import seconds_until
 from replidict.calls.keyspace import Keyspace
+from replidict.calls.operations import summed
 from replidict.calls.outside_reads import OutsideReads
 from replidict.calls.queues import ensure_stream_or_queue
 from replidict.calls.read_set import ReadSet
@@ -35,8 +39,8 @@ from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.waiting import Steps, Waiter
 from replidict.text import brief
 
-type Store = cmd.Put | cmd.Increment | cmd.Rewrite | cmd.Expiring
-type OwnWrite = Store | cmd.Delete
+type Store = cmd.Put | cmd.Rewrite | cmd.Expiring
+type OwnWrite = Store | cmd.Increment | cmd.Delete
 
 
 class KeyWrites:
@@ -53,6 +57,37 @@ class KeyWrites:
         self.value = value
         self.operations = [operation]
         self.moved = False
+
+
+class Increments(KeyWrites):
+    """The writes to a key that the transaction has incremented without reading it. Asking for `value` reads the key,
+    and replaces the increments with writes of their sums."""
+
+    def __init__(self, reads: ReadSet, key: Hashable) -> None:
+        self.operations = []
+        self.moved = False
+        self._reads = reads
+        self._key = key
+        self.codecs: dict[cmd.Increment, ValueCodec] = {}
+        """The codec of each increment, as in `Commit.codecs`."""
+
+    @property
+    def has_value(self) -> bool:
+        """Whether the key has since been read or assigned."""
+        return "value" in vars(self)
+
+    @cached_property
+    def value(self) -> bytes | None:  # type: ignore[override]  # it can be assigned, too
+        """The encoded value after the increments."""
+        item = self._reads.find(self._key)
+        data = None if item is None else item.value
+        stores = list[OwnWrite]()
+        for increment in self.operations:
+            assert isinstance(increment, cmd.Increment)
+            store, data = summed(increment, data, self.codecs[increment])
+            stores.append(store)
+        self.operations = stores
+        return data
 
 
 class OwnListing(dict[Any, Any]):
@@ -93,7 +128,7 @@ class OwnWrites(dict[Hashable, KeyWrites]):
             if self._maybe_new is not None:
                 self._maybe_new.append(key)
             return
-        if key_writes.value is None:  # the key was removed, so it is now inserted at the end
+        if isinstance(key_writes.operations[-1], cmd.Delete):  # the key is now inserted at the end
             del self[key]
             key_writes.moved = True
             key_writes.value = data
@@ -101,13 +136,25 @@ class OwnWrites(dict[Hashable, KeyWrites]):
             self._add(key, key_writes)
         elif isinstance(operation, cmd.Rewrite) and isinstance(key_writes.operations[-1], cmd.Rewrite):
             operation = cmd.Rewrite(_key_of(key_writes.operations.pop()), data)  # only the last value is sent
-        elif not isinstance(operation, cmd.Increment | cmd.Rewrite):
+        elif not isinstance(operation, cmd.Rewrite):
             # This write replaces the earlier ones, but keeps the original key object, as `dict` does.
             first_store = 1 if key_writes.moved else 0  # the removal that moves the key must stay
             operation = _with_key_of(key_writes.operations[first_store], operation)
             del key_writes.operations[first_store:]
         key_writes.operations.append(operation)
         key_writes.value = data
+
+    def increment_unread(self, key: Hashable, operation: cmd.Increment, codec: ValueCodec, reads: ReadSet) -> bool:
+        """Add an increment without reading its key. Returns False, and adds nothing, if the transaction has already
+        read or assigned the key."""
+        if key not in self and not reads.depends_on(key):
+            self._add(key, Increments(reads, key))
+        own = self.get(key)
+        if not isinstance(own, Increments) or own.has_value:
+            return False
+        own.operations.append(operation)
+        own.codecs[operation] = codec
+        return True
 
     def delete(self, key: Hashable, operation: cmd.Delete) -> None:
         """Add the removal of a key that exists."""
@@ -286,6 +333,48 @@ class TransactionState:
         finally:
             self.edited.remove(key)
 
+    def deadline_of(self, key: Hashable, item: Item) -> int | None:
+        """Return when an item that was read expires, and make the transaction depend on that."""
+        deadline = self.reads.deadline(key, item)
+        self.reads.add_expiry(self.copy, item, deadline)
+        return deadline
+
+    def _expiry_source(self, key: Hashable) -> cmd.Expiring | Item | None:
+        """Return what decides when a key that was read expires: one of the transaction's writes, or the stored item.
+        Returns None if the transaction has written the key as a permanent one."""
+        for write in reversed(self.writes[key].operations if key in self.writes else []):
+            if not isinstance(write, cmd.Rewrite):
+                return write if isinstance(write, cmd.Expiring) else None
+        return self.reads.find(key)
+
+    def ttl_of(self, key: Hashable) -> float | None:
+        """Return the seconds until a key that was read expires, or None if it is permanent."""
+        source = self._expiry_source(key)
+        if not isinstance(source, cmd.Expiring):
+            deadline = None if source is None else self.deadline_of(key, source)
+            return None if deadline is None else seconds_until(deadline, self.copy)
+        limits = [] if source.ttl_ms is None else [source.ttl_ms / 1000]
+        if source.lease is not None:
+            limits.append(self.reads.seconds_of_lease(self.copy, source.lease))
+        return min(limits)
+
+    def lease_of(self, key: Hashable) -> int | None:
+        """Return the lease of a key that was read, for a write that keeps it. Raises `ReplidictError` if this process
+        can't name that lease."""
+        source = self._expiry_source(key)
+        if source is None or isinstance(source, cmd.Expiring):
+            return None if source is None else source.lease
+        _, has_lease = self.copy.expiry_of(source)
+        if not has_lease:
+            return None
+        if self.copy.prefixes is not None or self.copy.access is not None:
+            raise ReplidictError(
+                f"{brief(key)} is attached to a lease, which t.expire() can't keep in a process with copy= or a token. "
+                "Write t.set(key, t[key], ttl=..., lease=...), or call expire() outside the transaction"
+            )
+        self.deadline_of(key, source)  # conflict with an `expire` that detaches the key
+        return self.reads.lease_of(source)
+
     def enqueue(self, entry: cmd.Append | cmd.PutJob) -> None:
         """Have the commit add a job or a stream entry."""
         self.entries.append(entry)
@@ -357,6 +446,9 @@ class TransactionState:
             commit.checks = [*dict.fromkeys(commit.checks + checks_of_expiries)]
         commit.writes = [*self.jobs, *(operation for own in self.writes.values() for operation in own.operations)]
         commit.writes += [*self.cancels, *map(cmd.Enqueue, self._uncancelled_entries())]
+        for own in self.writes.values():
+            if isinstance(own, Increments):
+                commit.codecs |= own.codecs
         return commit
 
     def check_outside_reads(self, waiter: Waiter, seconds: float) -> Steps[None]:
@@ -379,6 +471,8 @@ class TransactionState:
         """Yield the encoded keys and values that are written whatever the keys hold, because they were not read."""
         read_outside = {encoded for encoded, _ in self.outside_reads.checks}
         for key, own in self.writes.items():
+            if isinstance(own, Increments) and not own.has_value:  # they build on whatever the key holds
+                continue
             if not self.reads.depends_on(key) and (encoded := self.reads.encoded(key)) not in read_outside:
                 yield encoded, own.value
 

@@ -9,7 +9,7 @@ Rules:
    If a copied key that it had read has changed meanwhile, the answer is of no use. That counts as a conflict.
 """
 
-from collections.abc import Collection, Hashable, Mapping
+from collections.abc import Collection, Hashable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, override
 
@@ -20,6 +20,7 @@ from replidict.fsm.access.rights import Touch
 from replidict.fsm.key_range import KeyRange
 from replidict.fsm.outcomes import Item
 from replidict.fsm.values.codec import decode_key
+from replidict.fsm.values.equality import canonical_key
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.key_ranges import within_a_step
 from replidict.local_copy.waiting import Steps, Waiter
@@ -115,31 +116,51 @@ class RemoteReadSet(ReadSet):
             return super().find(key)
         if (encoded := self.encode_lookup(key)) is None:
             return None
-        if (seen := self._seen.get(key)) is not None:
-            return None if isinstance(seen, bytes) else seen
-        return self._find_with_node(key, encoded, is_copied)
+        if key not in self._seen:
+            if is_copied:
+                self._read_copied(key, encoded)
+            else:
+                self._read_at_node({key: encoded})
+        seen = self._seen[key]
+        return None if isinstance(seen, bytes) else seen
 
-    def _find_with_node(self, key: Hashable, encoded: bytes, is_copied: bool) -> Item | None:
-        """Read a key for the first time, and record it. Raises `Changed` if it doesn't fit the earlier reads, which
-        only the node can check from now on."""
+    @override
+    def fetch(self, keys: Iterable[Hashable]) -> None:
+        wanted = {}
+        for key in keys:
+            is_at_hand = self._copy.copies(key) or self.copy_with(key) is not None or key in self._seen
+            if not is_at_hand and (encoded := self.encode_lookup(key)) is not None:
+                wanted[key] = encoded
+        if wanted:
+            self._read_at_node(wanted)
+
+    def _read_copied(self, key: Hashable, encoded: bytes) -> None:
+        """Read a copied key for the first time, after another read has needed the node."""
         machine = self._machine
+        revision, item = within_a_step(machine, lambda: machine.find(key))
+        is_exact = revision == machine.revision  # no log entry is half applied
+        self._record({key: encoded if item is None else item}, revision, is_exact)
+
+    def _read_at_node(self, keys: dict[Hashable, bytes]) -> None:
+        """Read uncopied keys for the first time. Each is given with its encoded form."""
         self._needs_node = True
-        if is_copied:
-            revision, item = within_a_step(machine, lambda: machine.find(key))
-            is_exact = revision == machine.revision  # no log entry is half applied
-        else:
-            sends_reads = len(self._seen) + len(self.ranges) <= FEW and self._outdated is None
-            answer = self._find_and_check([encoded]) if sends_reads else self._keyspace.ask(Find([encoded]))
-            revision = answer.revision
-            item = next(iter(answer.rows), None)
-            is_exact = True
-        self._seen[key] = encoded if item is None else item
-        # The node must check the earlier reads, unless the revisions show that this one fits them.
-        is_older = item is not None and item.revision <= self.revision <= revision
+        encoded = [*keys.values()]
+        sends_reads = len(self._seen) + len(self.ranges) <= FEW and self._outdated is None
+        answer = self._find_and_check(encoded) if sends_reads else self._keyspace.ask(Find(encoded))
+        rows = {canonical_key(row.key): row for row in answer.rows}
+        found = {key: rows.get(canonical_key(data), data) for key, data in keys.items()}
+        self._record(found, answer.revision, is_exact=True)
+
+    def _record(self, found: Mapping[Hashable, Item | bytes], revision: int, is_exact: bool) -> None:
+        """Add keys that were read at a revision to `_seen`. Raises `Changed` if they don't fit the earlier reads."""
+        self._seen.update(found)
+        # The node must check the earlier reads, unless the revisions show that these fit them.
+        are_older = all(
+            not isinstance(item, bytes) and item.revision <= self.revision <= revision for item in found.values()
+        )
         is_same_state = is_exact and revision == self.revision
-        if not (is_older or is_same_state):
+        if not (are_older or is_same_state):
             self._confirm()
-        return item
 
     @override
     def deadline(self, key: Hashable, item: Item) -> int | None:

@@ -349,6 +349,10 @@ class HeldLeases:
         """Return how many seconds remain until the lease is lost, if it is not renewed again."""
         return 0.0 if lease.lost.is_set() else max(lease.until - self._consensus.clock(), 0.0)
 
+    def find(self, lease: int) -> HeldLease | None:
+        """Return the lease with this id, if this process holds it."""
+        return self._held.get(lease)
+
     def end_overdue(self) -> None:
         """Revoke the leases that were not renewed in time."""
         for lease in with_keep_alive(list(self._held.values())):

@@ -1,12 +1,21 @@
 """A transaction has the calls of the dict, with the same results: `edit`, `add`, `expire` and so on."""
 
+import pickle
 from contextlib import suppress
 from dataclasses import dataclass
+from decimal import Decimal
+from random import Random
+from typing import Annotated
 
 import pytest
+from msgspec import Meta
 
-from replidict import LostChangeWarning, ReplidictError
-from tests.support.clusters import emptied
+from replidict import EncodingError, LostChangeWarning, ReplicatedDict, ReplidictError, Transaction, TransactionConflict
+from tests.support.aio import in_a_loop
+from tests.support.clusters import QUICK, emptied
+from tests.support.concurrency import write_concurrently
+from tests.support.internals import copy_of
+from tests.support.tiers import EFFORT
 
 every_writeback = pytest.mark.parametrize("writeback", [None, False, True])
 
@@ -14,6 +23,11 @@ every_writeback = pytest.mark.parametrize("writeback", [None, False, True])
 @dataclass
 class Account:
     balance: int
+
+
+class Pickled:
+    encode = staticmethod(pickle.dumps)
+    decode = staticmethod(pickle.loads)
 
 
 @pytest.fixture
@@ -103,3 +117,189 @@ def test_repeated_edits_send_the_value_once(d):
             with t.edit("list") as items:
                 items.append(number)
     assert d["list"][1:] == [*range(20)]
+
+
+# -- the same results as on the dict -----------------------------------------------------------------------------------
+
+
+def append(m, key, number, ttl):
+    with m.edit(key, [], ttl=ttl) as items:
+        if number:
+            items.append(number)
+
+
+def count(m, key, number, ttl):
+    """Increment a key that only ever holds numbers, because a transaction would notice anything else too late."""
+    options = {"returning": False} if isinstance(m, Transaction) else {}
+    m.increment(key.upper(), number, default=5, ttl=ttl, **options)
+
+
+def hours(ttl):
+    return None if ttl is None else round(ttl / 3600)
+
+
+CALLS = [
+    append,
+    count,
+    count,
+    lambda m, key, number, ttl: m.set(key, [number], ttl=ttl) and None,
+    lambda m, key, number, ttl: m.set(key.upper(), number, ttl=ttl) and None,
+    lambda m, key, number, ttl: m.set(key, number, keep_ttl=True) and None,
+    lambda m, key, number, ttl: m.add(key, [number], ttl=ttl),
+    lambda m, key, number, ttl: m.transform(key, lambda value: value * number, ttl=ttl),
+    lambda m, key, number, ttl: m.transform(key.upper(), lambda value: value - number, 7),
+    lambda m, key, number, ttl: m.increment(key, number, ttl=ttl),
+    lambda m, key, number, ttl: m.delete(key if number else key.upper()),
+    lambda m, key, number, ttl: m.expire(key if number else key.upper(), ttl),
+    lambda m, key, number, ttl: hours(m.ttl(key if number else key.upper())),
+    lambda m, key, number, ttl: [*m.get_many([key, "absent", key.upper()]).items()],
+    lambda m, key, number, ttl: m.scan(limit=number),
+    lambda m, key, number, ttl: m.popitem() if number else len(m),
+]
+
+
+def results_of(m, calls):
+    results = []
+    for call, *arguments in calls:
+        try:
+            results.append(call(m, *arguments))
+        except (KeyError, TypeError) as error:
+            results.append(type(error))
+    return results
+
+
+def contents(view):
+    return [(key, value, hours(view.ttl(key))) for key, value in view.items()]
+
+
+@pytest.mark.parametrize("seed", range(2 * EFFORT))
+def test_random_calls_do_what_they_do_on_the_dict(d, seed):
+    """The results, the values, their order and their ttls are equal. A transaction that fails leaves nothing."""
+    random = Random(seed)
+    direct = d.sub("a/direct/")
+    in_one_step = d.sub("a/one/" if seed % 2 else "b/one/")  # a partial copy lacks the latter
+    for _ in range(8):
+        calls = [
+            (random.choice(CALLS), random.choice("xy"), random.randrange(3), random.choice([None, None, 3600, 7200]))
+            for _ in range(random.randrange(1, 12))
+        ]
+        writeback = random.choice([None, False, True])
+        with pytest.raises(ZeroDivisionError), in_one_step.transaction(writeback=writeback) as t:
+            results_of(t, calls)
+            raise ZeroDivisionError
+        assert contents(in_one_step) == contents(direct)
+        assert in_one_step.transact(results_of, calls, writeback=writeback) == results_of(direct, calls)
+        assert contents(in_one_step) == contents(direct)
+
+
+def test_delete_may_depend_on_a_revision(d):
+    """A value that the transaction has written itself is at no earlier revision."""
+    revision = d.set_many({"a": 1, "b": 1})
+    with d.transaction() as t:
+        t["b"] = 2
+        assert not t.delete("a", revision=revision + 1) and not t.delete("b", revision=revision)
+        assert t.delete("a", revision=revision)
+    assert d == {"b": 2}
+
+
+@pytest.mark.parametrize(
+    ("read", "write"),
+    [
+        (lambda t: t.add("b/k", 2), "set"),
+        (lambda t: t.delete("b/k"), "set"),
+        (lambda t: t.get_many(["b/k", "b/absent"]), "set"),
+        (lambda t: t.expire("b/k", 60), "set"),
+        (lambda t: t.transform("b/k", abs), "set"),
+        (lambda t: t.ttl("b/k"), "expire"),
+    ],
+)
+def test_what_a_call_has_read_is_checked(d, read, write):
+    """So the transaction conflicts with a concurrent write to that key, or to its ttl."""
+    d["b/k"] = 1
+    with pytest.raises(TransactionConflict), d.transaction() as t:
+        read(t)
+        t["other"] = 1
+        write_concurrently(getattr(d, write), "b/k", 60)
+
+
+def test_expire_keeps_a_lease_or_refuses(d):
+    """Without a full copy, a process doesn't know which lease a stored key has. It never drops that lease."""
+    with d.lease(600) as lease:
+        d.set_many({"stored": 1, "detached": 1}, lease=lease)
+        with d.transaction() as t:
+            t.add("new", 1, lease=lease)
+            assert 300 < t.ttl("new") <= 601
+            assert t.expire("new", 60) and round(t.ttl("new")) == 60 and t.expire("detached", None)
+            if copy_of(d).prefixes is None:
+                assert t.expire("stored", 3600) and t.ttl("stored") <= 601
+            else:
+                with pytest.raises(ReplidictError, match="attached to a lease"):
+                    t.expire("stored", 3600)
+    assert d == {"detached": 1}
+
+
+def test_expire_does_not_hide_a_lost_change(d):
+    """It writes the key, but not the copy that the body has changed."""
+    d["order"] = {"paid": False}
+    with pytest.raises(LostChangeWarning), d.transaction() as t:
+        order = t["order"]
+        order["paid"] = True
+        t.expire("order", 60)
+
+
+@in_a_loop
+async def test_get_many_asks_the_node_once(d):
+    """A coroutine's function runs again for each answer that it needs."""
+    pairs = {f"b/{number}": number for number in range(10)}
+    await d.aio.update(pairs)
+    runs = []
+    assert await d.aio.transact(lambda t: runs.append(t) or t.get_many(["b/absent", *pairs])) == pairs
+    assert len(runs) <= 2
+
+
+# -- counters ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("ttl", [None, 60])
+@pytest.mark.parametrize("kind", [None, int, float, Decimal, Annotated[int, Meta(ge=0)]])
+def test_a_shared_counter_causes_no_conflict(d, kind, ttl):
+    """That holds for every type, and beside a scan of other keys. Only the increment that creates a key gives a ttl."""
+    counters = d.sub("b/", type=kind)
+    with d.transaction() as t:
+        assert t.sub(counters).increment("shared", 2, ttl=ttl, returning=False) is None
+        t.sub(counters).increment("shared", 3, returning=False)
+        t.sub(counters).increment("new", default=1, ttl=ttl, returning=False)
+        assert not t.scan("a/")
+        write_concurrently(counters.increment, "shared", 10)
+    assert counters == {"shared": 15, "new": 2}
+    assert counters.ttl("shared") is None and (counters.ttl("new") is None) == (ttl is None)
+
+
+@pytest.mark.parametrize("read", [lambda t: t["n"], lambda t: t.scan()[0][1], lambda t: sum(t.values())])
+def test_a_later_read_includes_the_increments_and_is_checked(d, read):
+    """The body may act on that number, so it must not have changed."""
+    d["b/n"] = 10
+    with pytest.raises(TransactionConflict), d.sub("b/").transaction() as t:
+        t.increment("n", 2, returning=False)
+        assert read(t) == 12
+        write_concurrently(d.increment, "b/n")
+    assert d["b/n"] == 11
+
+
+def test_an_increment_that_fails_at_the_commit_writes_nothing(d):
+    """Only then is it known that the value is no number, or that the sum doesn't fit the view's type."""
+    d.update({"b/text": "many", "b/stock": 0})
+    for key, kind, error in [("text", None, TypeError), ("stock", Annotated[int, Meta(ge=0)], EncodingError)]:
+        with pytest.raises(error, match=f"b/{key}"), d.transaction() as t:
+            t["order"] = 1
+            t.sub("b/", type=kind).increment(key, -1, returning=False)
+    assert d == {"b/text": "many", "b/stock": 0}
+
+
+def test_a_counter_of_a_custom_codec_causes_no_conflict(tmp_path):
+    """The state machine can't add such numbers, so the commit does."""
+    with ReplicatedDict(tmp_path, codec=Pickled(), options=QUICK) as d:
+        with d.transaction() as t:
+            t.increment("n", 2, returning=False)
+            write_concurrently(d.increment, "n", 10)
+        assert d["n"] == 12
