@@ -113,6 +113,8 @@ class NodeLink(ABC):
         """How many whole updates a partial copy has received. Each answer to a query comes in one."""
         self.accepted = False
         """Whether the node has accepted this process on this connection."""
+        self.node_level = LEVEL
+        """The highest feature level that the release of that node supports."""
         self.last_status: msg.NodeStatus | None = None
         """The most recent status report from the node, perhaps received on an earlier connection."""
         self.reported = Latch()

@@ -81,6 +81,7 @@ class LocalLink(NodeLink):
         self.cluster_id = attached.cluster_id
         self.node_id = attached.node_id
         self.address = attached.address
+        self.node_level = attached.level
 
     @property
     @override

@@ -377,9 +377,10 @@ class NetworkLink(NodeLink):
                 self._pong = message
                 self._judge.on_pong(message, self.clock())
                 self._check_if_node_is_current(self.post)
-            case msg.Connected(identity, address, old_secret):
+            case msg.Connected(identity, address, old_secret, level):
                 self._note_secret(address, old_secret)
                 self.address = address
+                self.node_level = level
                 self.accepted = True
                 self.search.on_accepted(self.host, identity)
                 self.copy.on_accepted()

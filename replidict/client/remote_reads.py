@@ -16,6 +16,7 @@ from replidict.client.link import NodeLink
 from replidict.errors import ReplidictError
 from replidict.fsm.commands import Operation, names_touched
 from replidict.fsm.coordination import CoordinationState
+from replidict.fsm.values.decoding import FROZENDICT_LEVEL, count_frozendicts
 from replidict.local_copy.reads import QueryRead, Read, Reads
 from replidict.messages import copy_messages as msg
 from replidict.messages.effects import Answer, Page, Row
@@ -76,6 +77,8 @@ class RemoteReads(Reads):
             linearizable = True
         else:
             query = read.encoded
+            if self._link.node_level < FROZENDICT_LEVEL and isinstance(read.query, Find):
+                query = encode_query(_without_frozendicts(read.query))
             linearizable = read.linearizable
         number = self._next_number()
         self._sent[number] = read
@@ -144,3 +147,12 @@ class RemoteReads(Reads):
     def stop(self, failure: ReplidictError) -> None:
         self.on_disconnected()
         super().stop(failure)
+
+
+def _without_frozendicts(query: Find) -> Find:
+    """Leave out the keys that a node of an earlier release can't decode. Its cluster has no such key."""
+    expected = query.expected
+    if expected is not None:
+        checks = [(key, revision) for key, revision in expected.checks if not count_frozendicts(key)]
+        expected = replace(expected, checks=checks)
+    return Find([key for key in query.keys if not count_frozendicts(key)], expected)

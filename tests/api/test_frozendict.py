@@ -13,9 +13,11 @@ from click.testing import CliRunner
 
 from replidict import Archive, EncodingError, NotCommitted, ReplicatedDict
 from replidict.cli.main import main
+from replidict.contrib.caching import storable
 from replidict.fsm.values.codec import encode
 from replidict.local_copy import proposals
 from replidict.testing import simulate
+from replidict.text import brief
 from tests.support.clusters import MAIN_KINDS, QUICK, alone, emptied, free_addresses, let_attach
 from tests.support.values import exactly_equal
 from tests.support.wire import SECRET
@@ -62,6 +64,11 @@ def test_it_compares_as_in_python(d):
     assert frozenset(KEY.items()) not in d and exactly_equal(dict(d.items()), {KEY: 6})
     with pytest.raises(EncodingError, match="a key can't hold a list"):
         d[frozendict(a=[])] = 1
+
+
+def test_messages_show_it_briefly_and_in_any_order_alike():
+    """The editors of a key take turns by that text."""
+    assert brief(KEY) == brief(frozendict(reversed(KEY.items()))) == "frozendict({'aisle': 1, 'shop': 'Oslo'})"
 
 
 def test_the_values_of_a_frozendict_can_be_edited(d):
@@ -179,6 +186,11 @@ def test_what_worked_in_the_previous_release_works_below_the_level(held):
     assert exactly_equal([plans["k"].limits, held.pop("plans/k")], [LIMITS, STORED | {"notes": dict(KEY)}])
     held["bytes"] = encode(KEY)
     assert held.pop("bytes") == encode(KEY)
+
+
+def test_a_session_converts_it_as_its_framework_does(held):
+    """So a site's sessions can be stored at every level, and don't change their types when the level rises."""
+    assert exactly_equal(storable(held, {"cart": KEY}, dict), {"cart": dict(KEY)})
 
 
 def test_the_node_refuses_it_from_the_holder_of_a_token(tmp_path, monkeypatch):
