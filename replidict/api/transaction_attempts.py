@@ -14,13 +14,12 @@ from collections.abc import Hashable, Sequence
 from typing import Any, Self
 
 from replidict.api.bodies import (
-    OUTSIDE_THE_BODY,
     OpenBody,
-    bypass_error,
     calling_transaction,
     may_hold_up_body,
     running_body,
 )
+from replidict.api.body_writes import write_error
 from replidict.api.core import DictCore
 from replidict.api.edit import is_in_edit
 from replidict.api.transaction import Transaction
@@ -53,7 +52,6 @@ LOSSES = 3
 one conflict is enough."""
 
 USE_T = "Write through t instead of d, and through t.sub(...) instead of a sub-dict"
-USE_WHOLE_DICT = "Begin the transaction on the whole dict instead of a sub-dict, and write through t"
 
 
 def begin(waiter: Waiter, core: DictCore[Any, Any], seconds: float, linearizable: bool) -> Steps[None]:
@@ -126,7 +124,8 @@ class Body:
         it. Otherwise, adds the keys that the body has read, and that this write changes, to `self_conflicts`."""
         is_write = prepared is not NOTHING and any(part.traits.is_write for part in cmd.parts_of(prepared.operation))
         if is_write and (caller := calling_transaction(copy)):
-            raise _bypass_error(prepared.operation, caller.prefix)
+            writes, _ = _parts_of(prepared.operation)
+            raise write_error([decode_key(key) for write in writes for key in write.named_keys()], caller.prefix)
         if self._outer_notice is not None:
             self._outer_notice(copy, prepared)
         if copy is not self.state.copy or prepared is NOTHING or self.state.over:
@@ -235,33 +234,6 @@ class Body:
         elif isinstance(error, Exception) and (outer := calling_transaction(self.state.copy)) is not None:
             self.state.pass_reads_to(outer)  # that body may catch the error, and act on it
         return is_due_to_stale_data
-
-
-def _bypass_error(operation: cmd.Operation, own_prefix: str) -> RuntimeError:
-    """Return the error for a write that a body makes through the dict. `own_prefix` is that of its `t`."""
-    writes, prefixes = _parts_of(operation)
-    keys = [decode_key(key) for write in writes for key in write.named_keys()]
-    if keys:
-        return write_error(keys[0], own_prefix)
-    if not prefixes:
-        return bypass_error("this write", OUTSIDE_THE_BODY)
-    call = "popitem()" if isinstance(operation, cmd.PopItem | cmd.Remove | cmd.Take) else "clear()"
-    if not prefixes[0].startswith(own_prefix):
-        return bypass_error(call, USE_WHOLE_DICT)
-    rest = prefixes[0].removeprefix(own_prefix)
-    view = f"t.sub({brief(rest)})" if rest else "t"
-    return bypass_error(call, f"{USE_T}, as in `{view}.{call}`")
-
-
-def write_error(full_key: Hashable, own_prefix: str) -> RuntimeError:
-    """Return the error for a write to this key that a body makes through the dict. `own_prefix` is that of its `t`."""
-    what = f"writing {brief(full_key)} through the dict"
-    key = full_key
-    if own_prefix:
-        if not isinstance(key, str) or not key.startswith(own_prefix):
-            return bypass_error(what, USE_WHOLE_DICT)
-        key = key.removeprefix(own_prefix)
-    return bypass_error(what, f"{USE_T}, as in `t[{brief(key)}] = value`")
 
 
 def _is_changed(error: BaseException) -> bool:

@@ -132,6 +132,7 @@ class RemoteReadSet(ReadSet):
             if not is_at_hand and (encoded := self.encode_lookup(key)) is not None:
                 wanted[key] = encoded
         if wanted:
+            self._keyspace.check_request_size(wanted.values())
             self._read_at_node(wanted)
 
     def _read_copied(self, key: Hashable, encoded: bytes) -> None:

@@ -61,7 +61,7 @@ def test_a_write_through_the_dict_is_refused(d):
     for prefix in PREFIXES:
         for view in (d.sub(prefix), d.sub(prefix, type=int, keep_unknown=True)):
             for write in WRITES.values():
-                with pytest.raises(RuntimeError, match=rf"`t\['{prefix}k'\] = value`"), d.transaction():
+                with pytest.raises(RuntimeError, match=rf"'{prefix}k'.*`.*t\.sub\('{prefix}'"), d.transaction():
                     write(view)
                 with pytest.raises(RuntimeError, match="nothing was sent"):
                     view.transact(lambda t, write, view: write(view), write, view)
@@ -69,23 +69,56 @@ def test_a_write_through_the_dict_is_refused(d):
     assert d.revision == revision and d.ttl("a/k") is None and not copy_of(d).read_observers
 
 
-def test_the_line_to_write_instead_changes_the_same_keys(d):
-    """It fits the dict or sub-dict on which the transaction has begun, and never removes more than the call would."""
-    users = d.sub("users/")
-    users["ann"] = 1
-    for begun_on, write, advice in [
-        (d, users.clear, "`t.sub('users/').clear()`"),
-        (d, d.popitem, "`t.popitem()`|`t['users/ann'] = value`"),
-        (users, users.clear, "`t.clear()`"),
-        (users, users.sub("old/").clear, "`t.sub('old/').clear()`"),
-        (users, partial(users.set, "ann", 2), "`t['ann'] = value`"),
-        (users, partial(d.submit, "users/ann", 2), "`t['ann'] = value`"),
-        (users, partial(d.set, 7, 2), "whole dict"),
-        (users, d.clear, "whole dict"),
-    ]:
-        with pytest.raises(RuntimeError) as refusal, begun_on.transaction():
-            write()
-        assert any(each in str(refusal.value) for each in advice.split("|"))
+ADVISED = {
+    "view['k'] = 2": "2",
+    "view['k'] += 1": "",
+    "view |= {'k': 2}": "{'k': 2}",
+    "del view['k']": "",
+    "view.set('k', 2, keep_ttl=True)": "2, keep_ttl=True",
+    "view.submit('k', 2).result()": "2",
+    "view.add('k', 2)": "2",
+    "view.setdefault('k', 2)": "2",
+    "view.compare_and_set('k', expected, 2)": "2",
+    "view.replace('k', 2, revision=revision)": "2",
+    "view.set_if('k', 2, revision=revision)": "2",
+    "view.set_if('new', 2, revision=None)": "2",
+    "view.increment('k', 2)": "2",
+    "view.expire('k', None)": "None",
+    "view.pop('k', None)": "None",
+    "view.delete('k')": "",
+    "view.update(k=2)": "k=2",
+    "view.set_many({'k': 2}, ttl=60)": "{'k': 2}, ttl=60",
+    "view.delete_many(['k'])": "['k']",
+    "view.popitem()": "",
+    "view.clear()": "",
+}
+"""Statements with a dict or a sub-dict, each with the arguments for which its error shows `...`."""
+
+
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize(("begun_on", "prefix"), [("", "a/"), ("a/", "a/"), ("a/", "b/"), ("a/", ""), ("", "")])
+def test_the_line_to_write_instead_has_the_same_effect(d, begun_on, prefix):
+    """It fits the call, its view, and the dict on which the transaction has begun. The values and ttls end up equal."""
+    view = d.sub(prefix, type=int) if prefix else d
+    owner = d.sub(begun_on) if begun_on else d
+
+    def reset():
+        revision = d.transact(lambda t: t.clear() or t.set_many({"other": 1, prefix + "k": 1}, ttl=60) or t).revision
+        return {"d": d, "view": view, "revision": revision, "expected": 1, "function": lambda n: n + 1}
+
+    def state():
+        return [(key, seen.value, seen.ttl is None) for key, seen in d.scan(versioned=True)]
+
+    for statement, arguments in ADVISED.items():
+        exec(statement, reset())
+        wanted = state()
+        names = reset()
+        with owner.transaction() as t:
+            with pytest.raises(RuntimeError, match="nothing was sent") as refusal:
+                exec(statement, names.copy())
+            advice = str(refusal.value).split("`")[1]
+            exec(advice.replace("...", arguments), names | {"t": t})
+        assert state() == wanted, advice
 
 
 def test_other_calls_that_could_not_be_undone_are_refused(d):
@@ -140,6 +173,8 @@ async def test_a_coroutine_is_refused_and_its_tasks_are_not(d):
         for write in (beat, partial(a.queue("jobs/").put, 1), partial(a.stream("log/").append, 1)):
             with pytest.raises(RuntimeError, match="nothing was sent"):
                 await write()
+        with pytest.raises(RuntimeError, match=r"`t\.expire\('beats', "):
+            await a.expire("beats", 60)
     async with a.transaction() as t:
         t["orders"] = 2
         await asyncio.create_task(beat())

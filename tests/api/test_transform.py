@@ -133,7 +133,7 @@ def edit_and_assign(view):
         record = replace(record, state="paid")
 
 
-@pytest.mark.parametrize(("kind", "mistake"), [(Booking, edit), (Trip, edit_and_assign)])
+@pytest.mark.parametrize(("kind", "mistake"), [(Booking, assign), (Booking, edit), (Trip, edit_and_assign)])
 def test_the_advice_for_a_frozen_record_ends_in_a_correct_program(d, kind, mistake):
     """Each error names `transform`. In a body, that call names the one of `t`. The ttl and the unknown fields stay."""
     view = d.sub("a/", type=kind)
