@@ -161,7 +161,7 @@ class Host(ABC):
         def arrive() -> None:
             if not site.is_blocked(self.address, address.removeprefix(ALIAS)):
                 host = site.host_at(address)
-                if host is None or not host.is_running:
+                if host is None or not host.is_running or host.address in site.uncallable:
                     reply("connection refused")
                 else:
                     handle(host, reply)
@@ -186,6 +186,8 @@ class Site:
         self.faulty = True
         self.down_until: dict[Host, float] = {}
         self.blocked: set[tuple[str, str]] = set()
+        self.uncallable: set[str] = set()
+        """The addresses of the machines that can call others, but can't be called, as behind a firewall."""
         self.counts = Counter[str]()
         self.clusters: dict[str, InitialState] = {}
         self.entered: dict[str, dict[str, str]] = {}

@@ -4,12 +4,15 @@
     python -m tests.simulator.histories "ab Ac bc"    tell one story
 
 A step names the nodes that run next, and the others are killed. `a` keeps running or is started, `A` is started with an
-empty directory, and `a*` with its previous one. The nodes settle, and each one that has a leader writes a key and makes
-a linearizable read. A step may end with an event:
+empty directory, `a*` with its previous one, and `a=` with a copy that was taken when it last waited for a cluster. The
+nodes settle, and each one that has a leader writes a key and makes a linearizable read. A step may end with an event:
 
     :a   a is cut off from the others      :+   the leader adds a read replica
     :ab  the link between a and b is cut   :-   the leader removes a founder that is down
     :s   all nodes compact their logs, so that whoever lacks entries needs a snapshot
+    :!a  a can call the others, but they can't ask it for its cluster
+
+Some searches begin with a directory that was just restored on `a`, and also let a minority of the nodes run.
 
 A story is not continued if it has failed, or if another one has led to the same situation, apart from the nodes' names.
 It also ends once every mounted directory lacks the data, because then no node can know that there was a cluster.
@@ -37,9 +40,10 @@ from replidict.messages.discovery_messages import Promises
 from replidict.messages.peer_messages import AddMember, RemoveMember
 from replidict.options import Options
 from replidict.storage.directory import InitialState, without_cluster
+from replidict.storage.schema import Members
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.damaged_machine import compact
-from tests.simulator.hosts import PeerSite, Volume
+from tests.simulator.hosts import PeerHost, PeerSite, Volume
 from tests.simulator.machines import World
 from tests.simulator.member_scenarios import request_change
 from tests.simulator.scenarios import put
@@ -55,6 +59,9 @@ INVARIANTS = {
     "serves": "a founder writes or reads, although it has met one with an acknowledged write that it lacks",
     "harmed": "there is only one history, and a majority of founders that were never wiped can't write",
     "stuck": "a majority that has written before can't write, although the other directories are empty or replaced",
+    "unreached": "a node has created a cluster, although the others can't call it",
+    "copy": "a copy of a waiting node's directory has become the same member as the original",
+    "alone": "a restored cluster has acknowledged a write, although a majority of the listed nodes has never voted",
     "silent": "two nodes with different histories have met, and one of them has no status().other_cluster",
 }
 
@@ -68,7 +75,7 @@ type Keys = tuple[str, ...]
 
 
 class Search(NamedTuple):
-    """The limits of a search. `wipes`, `remounts` and `events` are for a whole story."""
+    """The limits of a search. `wipes`, `remounts`, `copies` and `events` are for a whole story."""
 
     founders: int = 3
     steps: int = 4
@@ -78,6 +85,9 @@ class Search(NamedTuple):
     seed: int = 0
     old_directories: Literal["none", "first", "all"] = "none"
     """Which directories a release before 2.0 has created. With "first", the nodes are upgraded after the first step."""
+    copies: int = 0
+    """With copies, the only event is that a node can't be called."""
+    is_restored: bool = False
 
 
 SEARCHES = [
@@ -86,6 +96,10 @@ SEARCHES = [
     *(Search(wipes=1, remounts=0, events=1, seed=seed) for seed in range(3)),
     *(Search(seed=seed) for seed in range(3)),
     Search(wipes=3, remounts=2),
+    *(Search(wipes=0, remounts=0, copies=1, events=1, seed=seed) for seed in range(3)),
+    Search(wipes=1, remounts=0, is_restored=True),
+    Search(steps=3, wipes=0, remounts=0, copies=1, events=1, is_restored=True),
+    Search(founders=5, steps=3, wipes=0, remounts=0, is_restored=True),
     Search(old_directories="first"),
     Search(steps=3, events=1, old_directories="first"),
     Search(old_directories="all"),
@@ -139,6 +153,8 @@ class Story:
                 host.forget_volumes()
             else:
                 host.machine.peers = []
+        if search.is_restored:
+            self._restore(self.hosts["a"])
         self.directories = {name: [Directory(name, host.volumes[0])] for name, host in self.hosts.items()}
         """The last of each list is mounted."""
         self.has_ended = False
@@ -150,6 +166,14 @@ class Story:
         self._met: set[tuple[Directory, Directory]] = set()  # the pairs that have met after they had forked
         self._teams: list[set[Directory]] = []  # those that have written in one step
         self._gone: set[str] = set()  # the addresses whose removal was committed
+        self._copies: dict[str, Volume] = {}  # of each node, from the last step at whose end it was waiting
+        self._awaits_voters = search.is_restored  # whether a majority has yet to vote
+
+    def _restore(self, host: PeerHost) -> None:
+        node_id = self.world.new_identity()
+        members = Members(0, [host.address], [], {host.address: node_id})
+        host.mount(host.new_volume(InitialState("restored", node_id, members)))
+        host.volumes.pop(0).disk.destroy()
 
     def _running(self) -> str:
         return "".join(name for name in self.names if self.machines[name].node)
@@ -165,7 +189,7 @@ class Story:
         return self.search.old_directories == "none" or (self.search.old_directories == "first" and len(self.told) > 1)
 
     def _has_lost_all_data(self) -> bool:
-        has_data = {each for each in self._every() if each.keys}
+        has_data = {each for each in self._every() if each.keys or each.cluster_id == "restored"}
         return self._is_upgraded() and bool(has_data) and has_data.isdisjoint(self._mounted(self.names))
 
     def _wait(self, seconds: float, until: Callable[[], bool] | None = None) -> None:
@@ -178,6 +202,8 @@ class Story:
         self.told.append(step)
         nodes, _, event = step.partition(":")
         self._partition(event if set(event) <= set(self.names) else "")
+        self.site.uncallable = {self.machines[event[1]].address} if event.startswith("!") else set()
+        had_cluster = self.search.is_restored or any(each.cluster_id for each in self._every())
         self._start_only(nodes)
         started = self._running()
         self.has_ended = self._has_lost_all_data()
@@ -188,8 +214,11 @@ class Story:
         writers = "".join(name for name in started if self._write(name))
         reads = {name: keys for name in started if (keys := self._read(name)) is not None}
         self._administer(event)
-        for invariant in self._broken(started, writers, reads):
-            raise Violation(invariant, f'after "{" ".join(self.told)}", {INVARIANTS[invariant]}')
+        broken = [*self._broken(started, writers, reads), *self._check_beginning(had_cluster, writers)]
+        if broken:
+            raise Violation(broken[0], f'after "{" ".join(self.told)}", {INVARIANTS[broken[0]]}')
+        if self.search.copies:
+            self._copies |= {name: host.copy_volume() for name, host in self.hosts.items() if host.newcomer}
 
     def _partition(self, names: str) -> None:
         self.world.network.unblock(self._cut)
@@ -202,7 +231,7 @@ class Story:
         return (self.machines[one].address, self.machines[other].address) not in self._cut
 
     def _start_only(self, nodes: str) -> None:
-        words = {word[0].lower(): word for word in re.findall(r"\w\*?", nodes)}
+        words = {word[0].lower(): word for word in re.findall(r"\w[*=]?", nodes)}
         for name, machine in self.machines.items():
             if words.get(name) != name:
                 machine.crash()
@@ -211,6 +240,8 @@ class Story:
             directories = self.directories[name]
             if word.endswith("*"):
                 directories.append(directories.pop(-2))
+            elif word.endswith("="):
+                directories.append(Directory(name, self._copies.pop(name)))
             elif word.isupper():
                 directories.append(Directory(name, host.new_volume(self._empty_directory())))
             if not host.is_running:
@@ -302,6 +333,15 @@ class Story:
             yield from self._check_progress(running, writers)
         self._teams.append(set(self._mounted(writers)))
 
+    def _check_beginning(self, had_cluster: bool, writers: str) -> Iterator[str]:
+        members = [each for each in self._every() if each.cluster_id]
+        if members and self.site.uncallable and not had_cluster:
+            yield "unreached"
+        if len({each.volume.disk.node_id for each in members}) < len(members):
+            yield "copy"
+        if writers and self._awaits_voters:
+            yield "alone"
+
     def _inspect(self, directory: Directory) -> Iterator[str]:
         keys = self._stored(directory.name)
         if set(directory.keys) - set(keys):
@@ -315,6 +355,8 @@ class Story:
         directory.cluster_id = engine.store.member.identity.cluster_id
         directory.voters = {address: engine.state.node_id_of(address) for address in members.voters}
         directory.members = members.all
+        if 2 * len(members.voters) > len(self.names):
+            self._awaits_voters = False
         if directory.cluster_id:
             self._gone |= set(self.addresses) - engine.state.committed_members.all
         for index in range(log.start.index + 1, engine.state.commit_index + 1):
@@ -335,7 +377,10 @@ class Story:
         present = {self.machines[name].address: name for name in running}
         voters = [address for address in present if self._is_voter(present[address], latest)]
         can_create = running == self.names and not any(each.cluster_id for each in every)
-        if not self._cut and (can_create or 2 * len(voters) > len(latest.voters)):
+        has_majority = 2 * len(voters) > len(latest.voters)
+        if self._awaits_voters:
+            has_majority = has_majority and 2 * len(running) > len(self.names)
+        if not self._cut and not self.site.uncallable and (can_create or has_majority):
             expected = {name for address, name in present.items() if can_create or address in latest.members}
             if not all(name in writers and self._is_voter(name, latest) for name in expected):
                 yield "left out"
@@ -409,9 +454,13 @@ class Story:
             words.append(name.upper())
         if len(directories) > 1:
             words.append(f"{name}*")
+        if name in self._copies:
+            words.append(f"{name}=")
         return words
 
     def _events(self, running: list[str]) -> list[str]:
+        if self.search.copies:
+            return ["", *(f":!{name}" for name in running)]
         if len(running) < len(self.names):
             return ["", ":s", ":+", ":-"]
         links = [f":{one}{other}" for one, other in itertools.combinations(running, 2)]
@@ -421,9 +470,10 @@ class Story:
         search = self.search
         story = "".join([*self.told, step])
         has_few_faults = sum(map(str.isupper, story)) <= search.wipes and story.count("*") <= search.remounts
-        changes_something = step != self._running() or bool(self._cut)
-        has_majority = 2 * len(running) > len(self.names)
-        return has_few_faults and story.count(":") <= search.events and changes_something and has_majority
+        has_few_events = story.count(":") <= search.events and story.count("=") <= search.copies
+        changes_something = step != self._running() or bool(self._cut or self.site.uncallable)
+        has_enough_nodes = 2 * len(running) > len(self.names) or (self._awaits_voters and "a" in running)
+        return has_few_faults and has_few_events and changes_something and has_enough_nodes
 
     def _renamed(self, words: tuple[str, ...], event: str, order: str) -> str:
         names = str.maketrans(order + order.upper(), self.names + self.names.upper())
@@ -432,7 +482,7 @@ class Story:
     def situation(self) -> str:
         """Describe all that may matter for the future, apart from the nodes' names and the sizes of terms and logs."""
         story = "".join(self.told)
-        return repr((story.count("*"), story.count(":"), min(self._situations().values())))
+        return repr((story.count("*"), story.count("="), story.count(":"), min(self._situations().values())))
 
     def _situations(self) -> dict[str, str]:
         return {"".join(order): self._described(order) for order in itertools.permutations(self.names)}
@@ -443,6 +493,8 @@ class Story:
         pairs = list(itertools.product(every, repeat=2))
         return repr((
             [(name in running, name in self._removed, len(self.directories[name])) for name in order],
+            [(name in self._copies, self.machines[name].address in self.site.uncallable) for name in order],
+            [self._awaits_voters, self.search.is_restored and order.index("a")],
             [self._can_meet(one, other) for one, other in itertools.combinations(order, 2)],
             [(each.is_used, bool(each.cluster_id), bool(each.keys), each.details) for each in every],
             [(other.volume.disk.node_id in one.known_ids, is_prefix(one.keys, other.keys)) for one, other in pairs],
@@ -491,10 +543,12 @@ def main() -> None:
     parser.add_argument("--founders", type=int, default=3, help="of the story")
     parser.add_argument("--seed", type=int, default=0, help="of the story")
     parser.add_argument("--old-directories", choices=["none", "first", "all"], default="none", help="of the story")
+    parser.add_argument("--restored", action="store_true", help="begin the story with a restored node")
     arguments = parser.parse_args()
     logging.disable(logging.CRITICAL)
     if arguments.story:
         search = Search(arguments.founders, seed=arguments.seed, old_directories=arguments.old_directories)
+        search = search._replace(copies=arguments.story.count("="), is_restored=arguments.restored)
         with story_after(arguments.story, search) as story:
             for name, directories in story.directories.items():
                 print(name, *directories[-1].keys)

@@ -82,7 +82,8 @@ class MachineHost(Host):
         def finish() -> None:
             members = node.engine.state.committed_members
             if members.node_ids.get(joiner.address) == change.node_id:
-                answer(InitialState(node.store.member.identity.cluster_id, change.node_id, members.stored()))
+                cluster_id = node.store.member.identity.cluster_id
+                answer(InitialState(cluster_id, change.node_id, members.stored(), awaits_voters=node.awaits_voters))
 
         node.call(lambda: node.engine.reconfiguration.ask(change, on_verdict))
 
@@ -132,6 +133,17 @@ class PeerHost(MachineHost):
         path.mkdir()
         self.volumes.append(Volume(self.machine._new_disk(beginning), path))
         return self.volumes[-1]
+
+    def copy_volume(self) -> Volume:
+        """Return a copy of the mounted directory, without mounting it. The copy has had its first start, at which it
+        may have got an id of its own."""
+        volume = self.new_volume(without_cluster(self.site.new_id(), Promises()))
+        self.machine.disk._anchor.backup(volume.disk._anchor)
+        with closing(volume.disk.connect()) as connection:
+            store = Store(connection, volume.disk.uri, log_retain=0)
+            peer_lists.take_correction(store, self.address, volume.disk.node_id)
+            volume.disk.node_id = store.member.identity.node_id
+        return volume
 
     def forget_volumes(self) -> None:
         """Give the machine an empty directory, as if it had never had another."""

@@ -40,9 +40,16 @@ def run_story(steps: str) -> None:
         Search(founders=5, steps=2, wipes=3, remounts=0),
         Search(steps=3, remounts=0, old_directories="first"),
         Search(steps=3, old_directories="all"),
+        Search(steps=3, wipes=0, remounts=0, copies=1, events=1),
+        Search(steps=3, wipes=1, remounts=0, is_restored=True),
+        Search(steps=2, wipes=0, remounts=0, copies=1, events=1, is_restored=True),
+        Search(founders=5, steps=2, wipes=0, remounts=0, is_restored=True),
     ],
-    ids=["short", "one lost disk", "remounts", "events", "five founders", "upgraded", "old founders"],
-)
+    ids=[
+        "short", "one lost disk", "remounts", "events", "five founders", "upgraded", "old founders", "copies",
+        "restored", "restored with copies", "five restored",
+    ],
+)  # fmt: skip
 def test_no_order_creates_a_second_cluster_or_mixes_histories(search: Search) -> None:
     """No short sequence of starts, stops and wiped disks breaks an invariant. `python -m tests.simulator.histories`
     tries longer ones.
@@ -61,3 +68,20 @@ def test_each_rule_is_needed(name: str) -> None:
         run_story(story)
         with replaced(remove()), pytest.raises(Violation, match="|".join(INVARIANTS)):
             run_story(story)
+
+
+@pytest.mark.parametrize(
+    ("story", "search"),
+    [
+        ("abc:!a abc ab b=c abc", Search(copies=1)),
+        ("abc:!a abc ab a=c abc", Search(copies=1)),
+        ("a ab b a abc", Search(founders=5, is_restored=True)),
+    ],
+    ids=["a copy of a waiting node", "a copy of a node that can't be called", "a restored node of five"],
+)
+def test_a_beginning_loses_no_write(story: str, search: Search) -> None:
+    """A copy of a waiting node is as harmless as an empty directory, and a restored node writes only once a majority
+    has joined it. In the end, the running nodes have the same writes."""
+    with story_after(story, search) as told:
+        [keys] = {told.directories[name][-1].keys for name in "abc"}
+    assert keys

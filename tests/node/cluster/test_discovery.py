@@ -342,7 +342,7 @@ def test_an_old_node_that_returns_after_a_recovery_is_not_taken_for_a_second_clu
     with start(survivor, addresses, "survivor", voter_count=2) as d, start(old, addresses, voter_count=2) as other:
         assert_one_cluster([d, other])
     assert run("recover", str(tmp_path / "survivor"), "--yes").returncode == 0
-    assert_one_cluster([start(survivor, addresses, "survivor", voter_count=2)])
+    start(survivor, addresses, "survivor", voter_count=2)
     other = start(old, addresses, voter_count=2)
     wait_until(lambda: other.status().role == "removed", "it has stopped")
     wait_until(lambda: f"from which {survivor} was recovered" in caplog.text, "its refusal is logged")

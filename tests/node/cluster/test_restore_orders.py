@@ -1,4 +1,4 @@
-"""Starts three machines with `discover=` in every order of six states, and counts the clusters that accept writes.
+"""Starts three machines with `discover=` in every order of six states, and checks which cluster accepts writes.
 
 An order has a letter for each machine:
 
@@ -11,13 +11,13 @@ An order has a letter for each machine:
 """
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 from itertools import product
 
 import pytest
 
-from replidict import RemovedError, ReplidictError
-from tests.support.clusters import leader_of, wait_until
+from replidict import NotCommitted, RemovedError
+from tests.support.clusters import leader_of
 from tests.support.restores import ALL, Machines
 
 STATES = "HSDERC"
@@ -30,8 +30,6 @@ class Order:
         self.machines = machines
         self.letters = letters
         self.refused = set()
-        self.new_clusters = set()
-        """The ids of the restored clusters that have acknowledged a write."""
 
     def numbers(self, states):
         return [number for number in ALL if self.letters[number] in states]
@@ -65,13 +63,11 @@ class Order:
             return
         term = self.old_term()
         try:
-            d = self.machines.start(number)
+            self.machines.start(number)
         except RemovedError:
             self.refused.add(number)
             return
         assert term is None or term != self.old_term(), "it has opened beside a majority with a leader"
-        d["new"] = True
-        self.new_clusters.add(d.status().cluster_id)
 
     def play(self, together):
         """Start the machines, and then the refused ones again, as a supervisor would."""
@@ -88,33 +84,36 @@ class Order:
             self.start(number)
 
     def check(self):
-        """Returns whether the old cluster accepts writes beside a new one."""
-        assert len(self.new_clusters) <= 1
-        old = self.running("HS")
-        if not self.new_clusters:
-            if len(old) > 1 or self.refused or self.letters == "EEE":
-                assert self.machines.nodes, "every node has given up"
+        """Check that the old cluster goes on if no restored node has opened. Otherwise check that this node writes
+        only with an empty one, and that all machines join it once the others are emptied."""
+        machines = self.machines
+        opened = [number for number in self.numbers("RC") if number in machines.nodes]
+        if not opened:
+            if len(self.running("HS")) > 1 or self.refused or self.letters == "EEE":
+                assert machines.nodes, "every node has given up"
                 self.running("HSE")[0]["old"] = "still writable"
-                self.machines.assert_one_cluster("old")
-            return False
-        if not old:
-            self.machines.assert_one_cluster("old", "new")
-        if len(old) < 2:
-            return False
-        wait_until(lambda: self.old_term() or any(d.status().role == "removed" for d in old), "they lead or stop")
-        with suppress(ReplidictError):
-            old[0].set("late", True, timeout=5)
-            return True
-        return False
+                machines.assert_one_cluster("old")
+            return
+        [restored] = opened
+        if "E" not in self.letters:
+            with pytest.raises(NotCommitted, match="restored or recovered"):
+                machines.nodes[restored].set("early", True, timeout=0.5)
+        to_empty = [number for number in ALL if number != restored and self.letters[number] != "E"]
+        machines.stop(*(number for number in to_empty if number in machines.nodes))
+        for number in to_empty:
+            machines.wipe(number)
+            machines.start(number)
+        machines.nodes[restored]["new"] = True
+        machines.assert_one_cluster("old", "new")
 
 
 def play(root, letters, together):
-    """Play and check an order. Returns whether it ends with two writable clusters."""
+    """Play and check an order."""
     with closing(Machines(root / letters)) as machines:
         order = Order(machines, letters)
         order.prepare()
         order.play(together)
-        return order.check()
+        order.check()
 
 
 @pytest.mark.slow
@@ -122,19 +121,17 @@ def play(root, letters, together):
 def test_some_orders(tmp_path, letters, together):
     """A restored node yields to a majority or to another restored node, but not to a single survivor. Exactly one
     cluster accepts writes."""
-    assert not play(tmp_path, letters, together)
+    play(tmp_path, letters, together)
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("together", [False, True], ids=["in turn", "together"])
 @pytest.mark.parametrize("first", STATES)
 def test_every_order(tmp_path, first, together):
-    """Two clusters accept writes only if the old majority had no leader when the restored node started. Every order
-    with a restored node ends with a writable cluster."""
+    """In no order do two clusters accept writes. Every order with a restored node can end with a writable cluster."""
     orders = list(map("".join, product(first, STATES, STATES)))
     if together:  # then orders with the same letters don't differ
         orders = [letters for letters in orders if list(letters) == sorted(letters, key=STATES.index)]
     with ThreadPoolExecutor(4) as pool:  # the nodes mostly wait
         plays = {letters: pool.submit(play, tmp_path, letters, together) for letters in orders}
     assert {letters: each.exception() for letters, each in plays.items() if each.exception()} == {}
-    print("The old majority came too late in:", *(letters for letters, each in plays.items() if each.result()))
