@@ -180,9 +180,9 @@ class Status:
     """The last 20 changes to the members that the leader made by itself, oldest first, each with its reason."""
 
     waiting_for: str | None = None
-    """What this node is waiting for, or None if it has a working leader, has stopped or is read-only. A member names
-    the other members, and what it last heard of each. Until a node with `discover` has created or joined a cluster, it
-    is a follower without peers, and its `cluster_id` is empty."""
+    """What this node is waiting for, or None if its cluster takes writes, or it has stopped or is read-only. A member
+    without a leader names the other members, and what it last heard of each. Until a node with `discover` has created
+    or joined a cluster, it is a follower without peers, and its `cluster_id` is empty."""
 
     level_waits_for: str | None = None
     """None if the cluster has the feature level of this release. During an upgrade, this text says which member or
