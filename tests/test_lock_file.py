@@ -48,8 +48,8 @@ def test_every_dependency_is_pinned_to_an_allowed_version():
 def test_a_release_notices_a_lower_bound_that_it_has_not_tried():
     """Another package may need a newer version than ours allows. Such a bound once let in releases of typing-extensions
     that Python 3.15 can't import."""
-    assert untried_bounds({"typing-extensions": "4.15.0", "cronsim": "2.7"}) == []
-    assert untried_bounds({"typing-extensions": "4.15.0", "cronsim": "2.8"}) == ["cronsim>=2.7"]
+    assert untried_bounds({"typing-extensions": "4.16.0", "cronsim": "2.7"}) == []
+    assert untried_bounds({"typing-extensions": "4.16.0", "cronsim": "2.8"}) == ["cronsim>=2.7"]
 
 
 def test_uv_installs_what_make_test_does():

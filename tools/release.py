@@ -172,9 +172,12 @@ def attempt(version: str, python: Path | None, resolution: str, wheel: Path) -> 
         extras, tests = (["--extra=serve"], SUITE) if resolution == "highest" else (everything, SUITE + ADAPTERS)
         uv(*pip, "--resolution", resolution, "--requirement", ROOT / "pyproject.toml", *extras)
         uv(*pip, "--no-deps", wheel)
-        uv(*pip, "--group", f"{ROOT / 'pyproject.toml'}:test")
-        if resolution != "highest" and (untried := untried_bounds(installed_in(there))):
+        installed = installed_in(there)
+        if resolution != "highest" and (untried := untried_bounds(installed)):
             raise SystemExit(f"other packages rule out the oldest allowed versions of {untried}: raise these bounds")
+        pins = Path(folder, "pins.txt")  # or the packages of the tests would upgrade those that are to be tried
+        pins.write_text("".join(f"{name}=={number}\n" for name, number in installed.items()))
+        uv(*pip, "--constraint", pins, "--group", f"{ROOT / 'pyproject.toml'}:test")
         tree = Path(folder, "tree")
         tree.mkdir()
         for name in ("tests", "examples", "docs"):
