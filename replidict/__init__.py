@@ -15,8 +15,6 @@ PYTEST_DONT_REWRITE: without this marker, pytest warns if the module was importe
 # This loads the engine and the storage, although only opening a dict needs them. Deferring them would break a program
 # that drops its privileges before opening, and could mix two releases in a server that is upgraded before it forks.
 
-import glob as _glob  # noqa: F401 -- `pathlib` would import it on first use
-
 from replidict.api.archive import Archive, Past, Version
 from replidict.api.consistent_view import ConsistentView
 from replidict.api.leadership import Leadership
