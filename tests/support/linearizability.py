@@ -32,7 +32,7 @@ from typing import Any, Literal
 
 from tests.support.history import READS, SPANNING, UNCHECKED, Operation, State, apply
 
-_UNSEEN = object()
+_UNSEEN = sentinel("_UNSEEN")
 
 
 @dataclass(frozen=True, slots=True)
