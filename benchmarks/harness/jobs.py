@@ -125,11 +125,13 @@ class Jobs:
         by_thread = [drawn[number::threads] for number in range(threads)]
         return run_threads(operations[kind], by_thread, seconds)
 
-    def calls(self, *, call: str, value_bytes: int, seconds: float) -> dict[str, Any]:
-        """Make one of the calls of `suite/calls.py` again and again, from one thread."""
+    def calls(self, *, call: str, value_bytes: int, seconds: float, threads: int = 1) -> dict[str, Any]:
+        """Make one of the calls of `suite/calls.py` or `suite/counters.py` again and again. Each thread has a key of
+        its own."""
         store: Any = self._store
         operation = store.prepare_call(call, os.urandom(value_bytes))
-        return run_threads(operation, [[call]], seconds)
+        keys = [[call], *([f"{call} {number}"] for number in range(1, threads))]
+        return run_threads(operation, keys, seconds)
 
     def http_put(self, *, value_bytes: int) -> dict[str, str]:
         """Return the `address`, `method`, `path` and `body` of an HTTP request that stores a value on this node."""

@@ -86,9 +86,10 @@ class Replidict:
         return runs
 
     def prepare_call(self, call: str, value: bytes) -> Operation:
-        """Return a function that makes one of the calls of `suite/calls.py`. It takes the call's name as its key."""
+        """Return a function that makes one of the calls of `suite/calls.py` or `suite/counters.py`. It takes a key,
+        which is the call's name for the first thread."""
         d: ReplicatedDict[str, Any] = self.dict
-        d[call] = {"increment": 0, "edit": [value]}.get(call, value)
+        d[call] = {"increment": 0, "edit": [value], "transform": [value]}.get(call, value)
         lock = d.lock(call)
         queue = d.queue("calls/")
 
@@ -98,6 +99,11 @@ class Replidict:
         def edit(key: str) -> None:
             with d.edit(key) as values:
                 values[0] = values[0][::-1]
+
+        def order(t: Transaction[str, Any], key: str) -> None:
+            t[key] = t.get(key, value)[::-1]
+            if call != "no counter":
+                t.increment("orders", returning=call == "counter")
 
         def hold_lock(_key: str) -> None:
             lock.acquire()
@@ -112,6 +118,10 @@ class Replidict:
             "increment": d.increment,
             "transact": lambda key: d.transact(reverse, key),
             "edit": edit,
+            "transform": lambda key: d.transform(key, lambda values: [values[0][::-1]]),
+            "no counter": lambda key: d.transact(order, key),
+            "counter": lambda key: d.transact(order, key),
+            "counter, returning=False": lambda key: d.transact(order, key),
             "lock": hold_lock,
             "job": run_job,
         }
