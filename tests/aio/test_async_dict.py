@@ -93,6 +93,8 @@ OPERATIONS: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = [
     ("increment", ("n",), {}),
     ("increment", ("n", Decimal("1.5")), {}),
     ("increment", ("b",), {}),
+    ("transform", ("n", abs), {}),
+    ("transform", ("missing", abs), {}),
     ("increment", ("m", 1), {"default": 0.5}),
     ("get", ("n",), {"linearizable": True}),
     ("get", ("x", 7), {"max_staleness": 5}),

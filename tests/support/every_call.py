@@ -57,6 +57,8 @@ async def writes(d, n):
     await do(d.add(key, n))
     await do(d.setdefault(key, n))
     await do(d.increment(key, n))
+    await do(d.transform(key, abs))
+    await do(d.transact(lambda t: t.increment(key, n, ttl=ttl(n), returning=False)))
     await do(d.expire(key, ttl(n)))
     await do(d.pop(key))
 
