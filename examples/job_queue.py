@@ -12,14 +12,18 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parent.parent))  # for `python examples/job_queue.py`
 
 from examples.local import Dict, three_nodes
-from replidict import Job
+from replidict import Job, Transaction
+
+
+def store(t: Transaction, job: Job[int], result: int) -> None:
+    """Store the result of a job, and remove the job."""
+    t[f"square/{job.value}"] = result
+    job.done(t)
 
 
 def square(d: Dict, job: Job[int]) -> None:
     """Do one job."""
-    with d.transaction() as t:
-        t[f"square/{job.value}"] = job.value**2
-        job.done(t)
+    d.transact(store, job, job.value**2)
 
 
 def main() -> None:
