@@ -6,9 +6,11 @@ import sys
 from functools import partial
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 
 from replidict import ReplicatedDict
+from replidict.fsm.values.codec import encode
+from replidict.fsm.values.decoding import count_frozendicts
 from tests.compat.old_release import EARLIER_LEVELS, PREVIOUS, ROOT, sources
 from tests.support.random_logs import random_log, replayed_by
 from tests.support.replaying import lower_limits
@@ -49,12 +51,13 @@ for (key, value), (_, other) in zip(examples, examples[1:]):
 
 @pytest.mark.slow
 def test_bytes_keys_and_comparisons_are_those_of_the_previous_release():
-    """That holds for all types that the codec writes."""
+    """That holds for all types that its codec writes."""
     examples = []
 
     @settings(max_examples=200 * EFFORT)
     @given(keys | scalars(fixed_zones, nan=False), values)
     def collect(key, value):
+        assume(not count_frozendicts(encode([key, value])))
         examples.append((key, value))
 
     collect()

@@ -24,6 +24,7 @@ from replidict.fsm.queues import key_of
 from replidict.fsm.size.total import size_of
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import DEFAULT_CODEC, encode, encode_key
+from replidict.fsm.values.decoding import FROZENDICT_LEVEL, count_frozendicts
 from replidict.node.serving.token_feed import check_encoded
 from replidict.options import Options
 from replidict.version import LEVEL
@@ -189,7 +190,9 @@ class RandomLog(Generator):
     def _key(self):
         choice = self.random.choice
         if self._sends_anything and self._chance(0.02):
-            return odd_value(self.random)
+            key = odd_value(self.random)
+            # Unlike a value, a key with a frozendict can't reach the log below its level: nodes decode a token's keys.
+            return b"" if self._level < FROZENDICT_LEVEL and count_frozendicts(key) else key
         if self.machine.items and self._chance(0.4):
             return choice([*self.machine.items.values()]).key
         prefix = choice(PREFIXES)
