@@ -10,7 +10,7 @@ Rules:
 import sqlite3
 import struct
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Literal, override
 
@@ -56,6 +56,10 @@ class NodeConnection(sqlite3.Connection):
     wal: WriteAheadLog | None = None
     """None until `connect` has finished, and after `close`."""
 
+    def keep_wal(self, is_kept: bool) -> None:
+        """Choose whether closing leaves the database and the write-ahead log as they are."""
+        self.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, is_kept)
+
     @override
     def close(self) -> None:
         """Close the connection. SQLite then checkpoints and deletes the write-ahead log, unless a failure requires that
@@ -70,23 +74,12 @@ class NodeConnection(sqlite3.Connection):
                 except OSError as error:
                     wal.must_stay = True
                     logger.warning("%s: could not %s: %s. %s", self.file, WRITE_MARK, error, file_advice())
-                # While a second, read-only connection is open, closing this one leaves the files as they are.
-                if wal.must_stay:
-                    with suppress(sqlite3.Error):  # the failure that set `must_stay` was already reported
-                        afterwards.enter_context(_keeping_wal(self.file))
+                self.keep_wal(wal.must_stay)
             super().close()
 
     def __del__(self) -> None:
         if self.wal is not None and self.wal.is_open:  # it is not open in a forked child
             self.close()
-
-
-@contextmanager
-def _keeping_wal(file: Path) -> Iterator[sqlite3.Connection]:
-    """Open a read-only connection. While it is open, closing a writable one changes no file."""
-    with closing(sqlite3.connect(f"{sqlite_uri(file)}?mode=ro", uri=True, timeout=KILLED_PROCESS_TIMEOUT)) as reader:
-        schema.format_of(reader)  # SQLite locks the file at the first read
-        yield reader
 
 
 def connect(
@@ -102,12 +95,9 @@ def connect(
     # Release 0.1.0 didn't create `UNSYNCED`, but only a node that syncs its commits creates a mark.
     has_synced = durability == "fsync" or exists(file.with_name(high_water_mark.NAME))
     check_outside(file, synced=has_synced and not is_unsynced(file.parent))
-    with index_lock(file), refusing(file), ExitStack() as until_emptied, ExitStack() as on_failure:
+    with index_lock(file), refusing(file), ExitStack() as on_failure:
         _make_room_to_open(file.parent)
         has_wal = exists(wal_of(file))
-        if has_wal:
-            reader = until_emptied.enter_context(_keeping_wal(file))
-            check_format(schema.format_of(reader), file)  # the log may contain a later format than the database
         db = sqlite3.connect(
             f"{sqlite_uri(file)}?mode=rw&psow=1",
             uri=True,
@@ -118,6 +108,9 @@ def connect(
         )
         db.file = file
         on_failure.callback(db.close)
+        if has_wal:
+            db.keep_wal(True)
+            check_format(schema.format_of(db), file)  # the log may contain a later format than the database
         _configure(db, file, durability)
         check_inside(db, file)
         if has_wal:
@@ -126,7 +119,7 @@ def connect(
         # Begin with an empty write-ahead log, so that a power cut can tear at most its last transaction.
         forget_size(file)
         emptied = _empty_wal(db, file)
-        until_emptied.close()
+        db.keep_wal(False)
         if emptied and convert_to_auto_vacuum(db, file):
             return connect(file, durability)  # the file was replaced, and `db` is closed
         _take_charge_of_wal(db, synced=durability == "fsync", is_empty=emptied, had_frames=has_wal)
