@@ -7,12 +7,13 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from math import inf
 from threading import get_ident
-from types import SimpleNamespace
 
 import pytest
 
 from replidict import NotCommitted, ReplicatedDict, TransactionConflict
-from replidict.fsm.values.codec import encode_key
+from replidict.fsm.outcomes import Item
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.codec import DEFAULT_CODEC, encode_key
 from replidict.local_copy import unconfirmed_reads
 from replidict.local_copy.unconfirmed_reads import UnconfirmedReads
 from tests.support.clusters import KINDS, QUICK, cluster, open_member, opener_for, wait_until
@@ -150,7 +151,7 @@ def test_the_check_lasts_until_the_program_knows_better(tmp_path, kind):
 @pytest.mark.slow
 def test_a_later_write_of_another_node_is_not_missed(tmp_path):
     """Once the copy is up to date, its reads are as good as any plain read. An assignment overwrites what comes after
-    that, as it does on every node. `barrier` ends the check."""
+    that, as it does on every node. A program that has missed nothing is no longer observed."""
     with stale_node_without_leader(tmp_path, {"other": 1}) as (d, errors_of):
         assert d["old"] == "old"
         assert errors_of([lambda: d.set("started", True)]) == [None]
@@ -158,8 +159,6 @@ def test_a_later_write_of_another_node_is_not_missed(tmp_path):
         with ReplicatedDict.connect(d.status().address) as other:
             other["old"] = "theirs"
         d["old"] = "mine"
-        assert copy_of(d).read_observers
-        asyncio.run(d.aio.barrier())
         assert not copy_of(d).read_observers
 
 
@@ -412,30 +411,94 @@ def test_a_program_does_not_conflict_with_its_own_write(tmp_path, monkeypatch):
         d["n"] = 0  # raises no `TransactionConflict`
 
 
-def test_a_program_that_reads_without_end_is_taken_to_have_read_everything(monkeypatch):
-    """After more than `KEYS_MAX` keys were read from an unconfirmed copy, every key counts as read. That limits the
-    memory used on a node that never gets a leader.
-    """
-    monkeypatch.setattr(unconfirmed_reads, "KEYS_MAX", 1)
-    reads = UnconfirmedReads(10)
-    reads.note_key("a", None)
+class Record(UnconfirmedReads):
+    """The record of a copy that was shown at revision 10."""
+
+    has_ended = False
+
+    def __init__(self, copies=lambda key: True):
+        self.machine = StateMachine(DEFAULT_CODEC, 10)
+        self.machine.revision = 10
+        super().__init__(self.machine, copies, partial(setattr, self, "has_ended", True))
+
+    def receive(self, keys):
+        """Give these keys revision 15, and return the steps of catching up at revision 20."""
+        self.machine.items.update({key: item_of(key) for key in keys})
+        self.machine.revision = 20
+        return self.catch_up()
+
+    def missed_among(self, keys):
+        return {key for key in keys if self.has_missed(item_of(key))}
+
+
+def item_of(key):
+    return Item(key, b"", revision=15, position=0)
+
+
+@pytest.mark.parametrize(
+    "read", [lambda reads, key: reads.note_key(key, None), lambda reads, key: reads.note_prefix(key, 10)]
+)
+def test_a_program_that_reads_without_end_is_taken_to_have_read_everything(monkeypatch, read):
+    """That limits the memory used on a node that never gets a leader."""
+    monkeypatch.setattr(unconfirmed_reads, "READS_MAX", 1)
+    reads = Record()
+    read(reads, "a")
     assert not reads.may_have_missed(encode_key("c"))
-    reads.note_key("b", None)
+    read(reads, "b")
     assert reads.may_have_missed(encode_key("c"))
 
 
-def test_the_record_stops_growing_once_the_copy_is_up_to_date(monkeypatch):
-    """After an old listing, a program may read and write new keys for months. That takes bounded memory, and a missed
-    value can still be read again."""
-    monkeypatch.setattr(unconfirmed_reads, "KEYS_MAX", 5)
-    reads = UnconfirmedReads(10)
+@pytest.mark.parametrize("is_copied", [True, False])
+def test_later_reads_of_other_keys_end_no_check_and_take_bounded_memory(monkeypatch, is_copied):
+    """After an old listing, a program may scan, read and write new keys for months. A missed value stays protected
+    until it is read again."""
+    monkeypatch.setattr(unconfirmed_reads, "READS_MAX", 5)
+    reads = Record(lambda key: is_copied)
     reads.note_prefix("", 10)
-    reads.catch_up(20, 0)
-    for number in range(100):
+    list(reads.receive(["missed"] if is_copied else []))
+    for number in range(2000):
+        reads.note_prefix(f"scanned/{number}/", 20)
         reads.update_key(f"written/{number}")
         reads.note_key(f"read/{number}", 21 + number)
-    assert len(reads._keys) <= 10
-    missed = SimpleNamespace(key=encode_key("missed"), revision=15)
-    assert reads.has_missed(missed)
+    assert len(reads._keys) + len(reads._prefixes) <= (0 if is_copied else 15)
+    assert reads.missed_among(["missed"])
     reads.note_key("missed", 15)
-    assert not reads.has_missed(missed)
+    assert not reads.missed_among(["missed"])
+
+
+def test_the_record_shrinks_to_the_missed_keys_and_ends_with_the_last():
+    """A missed key is dropped when it is looked up, listed or written, or found to be gone."""
+    reads = Record()
+    reads.note_prefix("a/", 10)
+    for key in ("unchanged", "gone", "written"):
+        reads.note_key(key, 3)
+    changed = ["a/looked up", "a/listed/1", "a/listed/2", "gone", "written", "unread"]
+    list(reads.receive(changed))
+    assert [key for key in [*changed, "unchanged", "a/new"] if reads.concerns(key)] == changed[:-1]
+    reads.note_key("a/looked up", 15)
+    reads.note_prefix("a/listed/", 20)
+    reads.update_key("written")
+    assert reads.missed_among(changed) == {"gone"} and not reads.has_ended
+    del reads.machine.items["gone"]
+    reads.note_key("gone", None)
+    assert reads.has_ended
+
+
+@pytest.mark.parametrize("steps_before", range(1, 9))
+def test_the_record_is_right_between_any_two_steps_of_shrinking(monkeypatch, steps_before):
+    """Shrinking takes several steps, so that a large dict doesn't hold up its node. The program may read meanwhile."""
+    monkeypatch.setattr(unconfirmed_reads, "BATCH_SIZE", 2)
+    keys = [f"{group}/{number}" for number in range(3) for group in ("listed", "missed", "unread")]
+    reads = Record()
+    reads.note_prefix("listed/", 10)
+    reads.note_prefix("missed/", 10)
+    steps = reads.receive(keys)
+    for _ in range(steps_before):
+        next(steps)
+    reads.note_prefix("listed/", 20)
+    reads.note_key("missed/0", 15)
+    assert reads.missed_among(keys) == {"missed/1", "missed/2"}
+    list(steps)
+    assert reads.missed_among(keys) == {"missed/1", "missed/2"}
+    reads.note_prefix("missed/", 20)
+    assert reads.has_ended
