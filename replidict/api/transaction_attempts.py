@@ -273,8 +273,7 @@ class Attempts:
         self._max_attempts = max_attempts
         copy = waiter.copy
         self._copy = copy
-        self._clock = copy.clock
-        self._deadline = self._clock() + seconds
+        self._deadline = copy.clock() + seconds
         self.waiter = waiter
 
     def __enter__(self) -> Self:
@@ -296,11 +295,14 @@ class Attempts:
         still gets `ANSWER_TIME`. Otherwise it would raise `OutcomeUnknown` on a healthy cluster."""
         if self._runs == 1:
             return self._seconds
-        return max(self._deadline - self._clock(), min(self._seconds, ANSWER_TIME))
+        return max(self._time_left(), min(self._seconds, ANSWER_TIME))
 
     def is_late(self) -> bool:
         """Whether the deadline of the whole call has passed."""
-        return self._clock() >= self._deadline
+        return not self._time_left()
+
+    def _time_left(self) -> float:
+        return self._copy.time_left(self._deadline, self._seconds)
 
     def before_commit(self, state: TransactionState) -> None:
         """Check whether the transaction may send its writes now, or raise `TransactionConflict`.
@@ -335,7 +337,7 @@ class Attempts:
         """
         max_pause = min(LONGEST_PAUSE, FIRST_PAUSE * 2.0 ** min(self._runs - 1, 16))
         pause = self._copy.consensus.rng.uniform(0.0, max_pause)
-        is_last = self._runs == self._max_attempts or self._clock() + pause >= self._deadline
+        is_last = self._runs == self._max_attempts or pause >= self._time_left()
         if body.self_conflicts:
             self._report_self_conflict(keys, body, is_last)
         if is_last:

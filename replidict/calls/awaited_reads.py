@@ -53,6 +53,7 @@ def repeat_with_answers[Returned](waiter: Waiter, function: Callable[[], Returne
     deadline = copy.clock() + seconds
     seconds_left = seconds
     yield from waiter.until_readable(seconds)
+    deadline = copy.clock() + copy.time_left(deadline, seconds)  # the dict's timeout may have started again
     while True:
         outer_read = _reading.current
         _reading.current = (copy, answers)

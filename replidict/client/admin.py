@@ -44,7 +44,7 @@ class RemoteAdmin:
     def change(self, change: Change, seconds: float) -> None:
         """Change the members, and wait until the change is committed. Raises `OutcomeUnknown` if the node doesn't
         answer."""
-        if self._ask(lambda number: msg.ChangeMembers(number, change, seconds), seconds) is None:
+        if self._ask(lambda number: msg.ChangeMembers(number, change, float(seconds)), seconds) is None:
             raise OutcomeUnknown(
                 "the process that runs the node has ended, or does not answer, so this change of the members may or "
                 "may not be made. Call members() to find out"

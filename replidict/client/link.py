@@ -42,6 +42,7 @@ class LinkedCopy(Protocol):
     """What a link needs from its `RemoteCopy`."""
 
     is_readable: bool
+    is_unconfirmed: bool
     needs_confirmation: bool
     has_state: bool
     prefixes: tuple[str, ...] | None
@@ -49,6 +50,10 @@ class LinkedCopy(Protocol):
     proposals: Proposals
     stuck: Stuck | None
     read_only: StorageError | None
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether this copy has never had a key."""
 
     @property
     def is_receiving_state(self) -> bool:

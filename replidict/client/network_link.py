@@ -98,7 +98,6 @@ class NetworkLink(NodeLink):
         self._stepped_at = clock()
         self._first_status_at: float | None = None  # when the first status arrived on the current connection
         self._loaded_at: float | None = None  # when the first state arrived
-        self._has_shown_old_copy = False  # whether readers use a first copy that has not caught up yet
         self._log_throttle = LogThrottle("connected process")
 
     @override
@@ -194,8 +193,7 @@ class NetworkLink(NodeLink):
             self._check(self.connection, now)
         if not self.copy.is_readable and self.copy.has_state:
             self._show_if_current(now)
-        elif self._has_shown_old_copy and self._has_caught_up:
-            self._has_shown_old_copy = False
+        elif self._has_caught_up:
             self.copy.note_caught_up()
         if self.connection is None:
             self._seek(now)
@@ -285,7 +283,12 @@ class NetworkLink(NodeLink):
             self._end_search(now)
 
     def _end_search(self, now: float) -> None:
-        """Show the copy although it has not caught up. Warn unless the node is known to be current."""
+        """Show the copy although it has not caught up. Warn unless the node is known to be current. An empty copy stays
+        hidden, and the search begins again."""
+        if self.copy.is_empty:
+            self.copy.is_unconfirmed = True
+            self._loaded_at = now
+            return
         health = self._judge.health
         if health.first_current is None or not health.is_current:
             why = (
@@ -293,7 +296,6 @@ class NetworkLink(NodeLink):
                 f"the copy of {self.address}. Check that a majority of the voters is running and reachable"
             )
             self._log_throttle.log("old copy", now, why)
-        self._has_shown_old_copy = True
         self.copy.begin_stale_reads()
         self.copy.show_copy()
 

@@ -18,7 +18,7 @@ from tests.support.storage import put
 class Copy(DictCopy):
     """A copy without a thread, in which every wait times out at once."""
 
-    is_new = lacks_data = False
+    is_empty = is_starting = False
     status = round_trips = slow_link = step = idle_until = is_due = stop = Mock()
     wait = staticmethod(lambda *_: False)
 
@@ -51,16 +51,17 @@ def test_a_copy_that_may_have_gone_backwards_is_never_shown(copy):
     read.assert_called_once()
 
 
-@pytest.mark.parametrize(
-    ("is_new", "leader", "shown"), [(True, "a:1", False), (True, None, True), (False, "a:1", True)]
-)
-def test_a_new_copy_does_not_fall_back_while_a_leader_can_fill_it(copy, is_new, leader, shown):
+@pytest.mark.parametrize("is_empty", [True, False])
+@pytest.mark.parametrize("leader", ["a:1", None])
+def test_an_empty_copy_does_not_fall_back(copy, is_empty, leader):
     """Readers would take all keys for absent."""
-    copy.is_new = is_new
+    copy.is_empty = is_empty
     copy.consensus.state.leader = leader
     copy.withhold_copy()
     copy.show_when_confirmed(False)
-    assert copy.request_fallback() is shown
+    assert copy.request_fallback() is not is_empty
+    copy.fall_back()
+    assert copy.is_readable is not is_empty
 
 
 @pytest.mark.parametrize("has_missed_a_write", [True, False])
@@ -69,10 +70,12 @@ def test_stale_reads_are_kept_only_if_the_copy_was_behind(copy, has_missed_a_wri
     copy.withhold_copy()
     copy.show_when_confirmed(False)
     copy.fall_back()
-    assert copy.stale_reads is not None and copy.read_observers
+    copy.stale_reads.note_key("a", 1)
+    assert copy.read_observers
     if has_missed_a_write:
         perform(copy.machine, put("a", 2))
     copy.show_when_confirmed(True)
+    copy._answer_calls()
     assert (copy.stale_reads is not None) is bool(copy.read_observers) is has_missed_a_write
 
 

@@ -144,17 +144,17 @@ READS = {
 @pytest.mark.parametrize("kind", ["own", "attached", "attached-part"])
 @pytest.mark.parametrize("read", READS)
 @pytest.mark.usefixtures("long_leader_wait")
-def test_a_reader_whose_timeout_ends_uses_the_copy(tmp_path, kind, read, caplog):
+def test_a_reader_whose_timeout_ends_uses_the_copy(tmp_path, stopped, kind, read, caplog):
     """If a plain read times out while it waits for a leader, it returns what the unconfirmed copy has, and logs one
     warning. `wait_ready`, `repr` and `status` don't end the wait.
     """
-    with member(tmp_path, free_addresses(3), 0, kind) as d:
+    with member(tmp_path, stopped, 0, kind) as d:
         assert not d.wait_ready(0)
         wait_until(lambda: copy_of(d).is_unconfirmed, "only the confirmation is missing")
         assert "not up to date" in repr(d) and d.status().leader is None
         assert copy_of(d).is_unconfirmed
         set_timeout(d, 0.01)
-        assert READS[read](d) is False
+        assert READS[read](d)
     assert count_fallback_warnings(caplog) == 1
 
 
@@ -190,11 +190,11 @@ def test_a_linearizable_read_does_not_fall_back(tmp_path, stopped, caplog):
 
 
 @pytest.mark.usefixtures("long_leader_wait")
-def test_a_scrape_or_a_write_does_not_fall_back(tmp_path):
+def test_a_scrape_or_a_write_does_not_fall_back(tmp_path, stopped):
     """Neither a Prometheus scrape nor a write that times out ends the wait for a leader. The copy stays unconfirmed, so
     the program's first read still waits.
     """
-    with open_member(tmp_path, free_addresses(3), 0, options=QUICK, timeout=3600) as d:
+    with open_member(tmp_path, stopped, 0, options=QUICK, timeout=3600) as d:
         assert list(Collector(d).collect())
         for write in (d.queue("jobs/").put, d.queue("jobs/").cancel, d.stream("log/").append):
             with pytest.raises(NotCommitted):
@@ -280,17 +280,3 @@ def test_new_founders_do_not_fall_back(tmp_path, kind, caplog):
     with member(tmp_path, addresses, 0), member(tmp_path, addresses, 1, kind) as d:
         assert "a" not in d
     assert count_fallback_warnings(caplog) == 0
-
-
-@pytest.mark.usefixtures("long_leader_wait")
-def test_a_scrape_does_not_end_the_longer_wait_of_founders(tmp_path, monkeypatch):
-    """While the founders of a new cluster have yet to elect a leader, a Prometheus scrape leaves the copy unconfirmed,
-    even though the usual wait for a leader is over.
-    """
-    monkeypatch.setattr("replidict.raft.elections.Elections.abstains", True)
-    addresses = free_addresses(2)
-    with member(tmp_path, addresses, 0), member(tmp_path, addresses, 1) as d:
-        wait_until(lambda: d.status().connected, "the founders are connected")
-        copy_of(d)._leader_wait_until = clock()
-        assert list(Collector(d).collect())
-        assert copy_of(d).is_unconfirmed

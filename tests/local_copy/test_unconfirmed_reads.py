@@ -1,7 +1,6 @@
 """A write doesn't destroy a value that the program has missed, because it read its copy without a leader."""
 
 import asyncio
-import shutil
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -24,15 +23,12 @@ from tests.support.internals import copy_of
 def stale_node_without_leader(root, missed, kind="own", known=("old", "unchanged"), has_read=True):
     """Yield a dict whose node has missed the `missed` values and has no leader, and the function `errors_of`. That
     function starts the given writes, starts a second node while they wait, and returns each write's error or None.
-    If no keys are `known`, the node has lost its disk, and needs both others.
     """
     with cluster(root, options=QUICK, timeout=60) as nodes:
         addresses = [node.status().address for node in nodes]
         nodes[0].update(dict.fromkeys(known, "old"))
         nodes[0].close()
         nodes[1].update(missed)
-    if not known:
-        shutil.rmtree(root / "n0")
     with ExitStack() as stack:
         d = stack.enter_context(open_member(root, addresses, 0, options=QUICK, timeout=60))
         if kind != "own":
@@ -51,8 +47,7 @@ def stale_node_without_leader(root, missed, kind="own", known=("old", "unchanged
             with ThreadPoolExecutor(len(writes)) as pool:
                 running = [pool.submit(write) for write in writes]
                 wait_until(lambda: len(begun) >= len(writes) or any(map(Future.done, running)), "all writes wait")
-                for number in (1,) if known else (1, 2):
-                    stack.enter_context(open_member(root, addresses, number, options=QUICK))
+                stack.enter_context(open_member(root, addresses, 1, options=QUICK))
             return [each.exception() for each in running]
 
         yield d, errors_of
@@ -200,44 +195,10 @@ def test_the_read_that_gives_up_waiting_for_a_leader_counts(tmp_path, read):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("is_seeded", "seed"),
-    [
-        (lambda d: d.get("seeded"), lambda d: d.set("shop/stock", 100)),
-        (lambda d: "seeded" in d, lambda d: (d.set("seeded", True), d.sub("shop/").clear())),
-        (lambda d: "seeded" in d, lambda d: (d.setdefault("seeded", True), d.set("shop/stock", 100))),
-        (lambda d: 7 in d, lambda d: d.delete("shop/stock")),
-        (lambda d: len(d.sub("users/")), lambda d: d.update({"shop/stock": 100})),
-    ],
-    ids=["set", "marker first", "setdefault first", "other type", "empty prefix"],
-)
-def test_an_empty_node_does_not_make_a_program_seed_the_dict_again(tmp_path, is_seeded, seed):
-    """After a lost disk, a program misses its marker, and sets up other keys. That is refused."""
-    data = {"seeded": True, 7: 1, "users/ann": 1, "shop/stock": 7, "other": 1}
-    with stale_node_without_leader(tmp_path, data, known=()) as (d, errors_of):
-        assert not is_seeded(d)
-        [error] = errors_of([lambda: seed(d)])
-        assert isinstance(error, TransactionConflict) and d.get_many(data) == data
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["own", "attached-none"])
-def test_an_empty_node_refuses_each_write_of_a_batch_once(tmp_path, kind):
-    """One refusal doesn't let the other writes through. Retries, and writes that destroy nothing, succeed."""
-    with stale_node_without_leader(tmp_path, {"seeded": True, "a": 1, "b": 1}, kind, known=()) as (d, errors_of):
-        assert "seeded" not in d
-        errors = errors_of([partial(d.set, key, 2) for key in ("a", "b", "new")])
-        assert [error and error.keys for error in errors] == [("a",), ("b",), None]
-        assert "repeat the reads" in str(errors[0])
-        d["a"] = d["b"] = d["new"] = 3
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("known", [(), ("old",)], ids=["empty", "behind"])
-def test_a_busy_key_that_looked_absent_is_not_reset(tmp_path, known):
+def test_a_busy_key_that_looked_absent_is_not_reset(tmp_path):
     """`if key not in d` has missed a counter, even if somebody increments it again before the program's write. A key
     that was really absent has not been missed."""
-    with stale_node_without_leader(tmp_path, {"orders": 5}, known=known) as (d, errors_of):
+    with stale_node_without_leader(tmp_path, {"orders": 5}) as (d, errors_of):
         assert "orders" not in d and "new" not in d
         assert errors_of([lambda: d.set("started", True)]) == [None]
         wait_until(lambda: not copy_of(d).needs_confirmation, "the copy is confirmed")
@@ -262,14 +223,6 @@ def test_a_partial_copy_does_not_reset_a_busy_key(tmp_path, kind):
             other.increment("orders")
         with pytest.raises(TransactionConflict):
             d["orders"] = 0
-
-
-@pytest.mark.slow
-def test_an_empty_node_that_has_given_true_answers_refuses_nothing(tmp_path):
-    """If the keys that the program has read are really absent, it may overwrite any other."""
-    with stale_node_without_leader(tmp_path, {"heartbeat": 1}, known=()) as (d, errors_of):
-        assert "absent" not in d
-        assert errors_of([lambda: d.set("heartbeat", 2)]) == [None]
 
 
 def in_transaction(view):
@@ -303,7 +256,7 @@ REFUSING = {
 
 DESTRUCTIVE = REFUSING | {"pop": lambda view: view.pop("k"), "popitem": lambda view: view.popitem()}
 
-BASED_ON_CURRENT_DATA = "add compare_and_set edit increment replace revert set_if setdefault"
+BASED_ON_CURRENT_DATA = "add compare_and_set edit increment replace revert set_if setdefault transform"
 WRITING_NO_GIVEN_KEY = """
     add_peer aio attach backup barrier break_lock close connect copy create_token get get_many items keys leader lease
     lock locks members on_change on_stop queue queues quotas remove_peer restore revision revoke_token run_as_leader

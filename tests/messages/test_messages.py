@@ -177,7 +177,8 @@ WHEN_LEFT_OUT = """
         has_archive=True
     copy_messages.AttachRefused try_again=False
     copy_messages.NodeStatus disk_full=False expired=0 frees_room=False serves_urgent=True loaded_at=0
-        out_of_memory=None largest_write=0 round_trips={} confirmed_at=0 is_new=False
+        out_of_memory=None largest_write=0 round_trips={} confirmed_at=0 is_new=False is_starting=False
+        progressed_at=-inf
     copy_messages.Reply index=None members=[] backup=None error='' text='' programs=[]
     copy_messages.Connected old_secret=False level=5
     copy_messages.Pong leader_age=inf

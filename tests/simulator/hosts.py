@@ -83,7 +83,8 @@ class MachineHost(Host):
             members = node.engine.state.committed_members
             if members.node_ids.get(joiner.address) == change.node_id:
                 cluster_id = node.store.member.identity.cluster_id
-                answer(InitialState(cluster_id, change.node_id, members.stored(), awaits_voters=node.awaits_voters))
+                awaits_voters = node.engine.state.voters_needed > 0
+                answer(InitialState(cluster_id, change.node_id, members.stored(), awaits_voters=awaits_voters))
 
         node.call(lambda: node.engine.reconfiguration.ask(change, on_verdict))
 

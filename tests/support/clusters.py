@@ -15,6 +15,7 @@ import pytest
 from replidict import Options, ReplicatedDict
 from replidict.api.internals import core_of, let_attach
 from replidict.client.rpc import Client
+from replidict.local_copy.dict_copy import DictTimeout
 from replidict.node.lifecycle import node_runner, opening
 from replidict.node.raft_node import RaftNode
 from replidict.raft.engine import Engine
@@ -89,8 +90,8 @@ def alone(path: Path, kind: str, **arguments: Any) -> Iterator[Dict]:
 
 def set_timeout(d: Dict, seconds: float) -> None:
     """Change the default timeout of an open dict."""
-    core_of(d).timeout = seconds
-    copy_of(d).timeout = seconds
+    core_of(d).timeout = DictTimeout(seconds)
+    copy_of(d).timeout = DictTimeout(seconds)
 
 
 @contextmanager

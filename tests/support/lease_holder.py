@@ -27,7 +27,7 @@ LOCK = lock_spec("x", TTL, shared=False, info="")
 class LeaseHolder(DictCopy):
     """A copy with a real state machine. The test moves its clock, and decides when its commands are committed."""
 
-    lacks_data = is_new = status = round_trips = slow_link = idle_until = is_due = None
+    is_empty = is_starting = status = round_trips = slow_link = idle_until = is_due = None
 
     def __init__(self):
         self.now = 0.0

@@ -56,7 +56,7 @@ function noticeOf({status, members}) {
   if (status.read_only) return [status.read_only, "bad"];
   if (status.stuck_on) return [`This node is stuck on its ${status.stuck_on}. See its log for the reason.`, "bad"];
   if (status.waiting_for && !status.applied_index) {
-    const state = status.cluster_id ? "has had no leader yet" : "is not a member yet";
+    const state = status.cluster_id ? "has no data yet" : "is not a member yet";
     return [`This node ${state}. It is waiting for ${status.waiting_for}.`, "bad"];
   }
   if (status.other_cluster.length) {

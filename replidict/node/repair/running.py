@@ -3,6 +3,7 @@
 from math import inf
 
 from replidict.errors import StorageError
+from replidict.node.catching_up import describe_received
 from replidict.node.repair.files import (
     MEMBER,
     REPAIR,
@@ -90,13 +91,4 @@ class LastRepair:
             logger.warning("%s: is repaired, and has the dict again", engine.address)
         elif engine.clock() >= self._log_at:
             self._log_at = engine.clock() + PROGRESS_INTERVAL
-            logger.info("%s: is being repaired, and %s", engine.address, self.progress())
-
-    def progress(self) -> str:
-        """Return how far the node has come, as the end of a sentence. Thread-safe."""
-        engine = self._engine
-        if (received := engine.snapshots.received) is not None:
-            return f"has received {received[0]:,} of the dict's {received[1]:,} bytes"
-        if engine.state.last_applied:
-            return f"has applied {engine.state.last_applied:,} of {engine.store.member.joined_at:,} log entries"
-        return "is waiting for the leader to send the dict"
+            logger.info("%s: is being repaired, and %s", engine.address, describe_received(engine))

@@ -1,0 +1,62 @@
+"""How far the dict has come on its way to or from a node that was just opened.
+
+The dict's timeout starts again with each progress, so a transfer that keeps failing must not count as progress.
+"""
+
+from replidict.raft.engine import Engine
+
+
+class ProgressMarks:
+    """The furthest that the transfers have come in this term. Only the node's thread may use it."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._term = engine.state.term
+        self._furthest: dict[str, tuple[int, int]] = {}  # a log index and the bytes of a snapshot, by receiver
+        self._was_in_background = False
+        self._is_retry = False  # whether the work on a snapshot has ended, and nothing has advanced since
+
+    def have_advanced(self) -> bool:
+        """Whether a transfer has come further than ever since the last call, or a snapshot is being prepared for it."""
+        engine = self._engine
+        if engine.state.term != self._term:  # a new leader begins its snapshots anew
+            self._term = engine.state.term
+            self._furthest.clear()
+        has_advanced = False
+        for receiver, mark in self._marks().items():
+            if mark > self._furthest.setdefault(receiver, mark):
+                self._furthest[receiver] = mark
+                has_advanced = True
+        is_in_background = engine.snapshots.is_in_background
+        has_finished = self._was_in_background and not is_in_background
+        self._was_in_background = is_in_background
+        self._is_retry = (self._is_retry or has_finished) and not has_advanced
+        return has_advanced or (is_in_background and not self._is_retry)
+
+    def _marks(self) -> dict[str, tuple[int, int]]:
+        state = self._engine.state
+        if state.is_leader:
+            peers = state.peers.items()
+            return {name: (peer.progress.match_index, peer.progress.snapshot_acked) for name, peer in peers}
+        received_bytes, _ = self._engine.snapshots.received or (0, 0)
+        return {state.address: (state.last_applied, received_bytes)}
+
+
+def describe_received(engine: Engine) -> str:
+    """Return how much of the dict a node has received, as the end of a sentence. Thread-safe."""
+    if (received := engine.snapshots.received) is not None:
+        return f"has received {received[0]:,} of the dict's {received[1]:,} bytes"
+    if applied := engine.state.last_applied:
+        total = max(engine.store.member.joined_at, engine.follower.leader_commit, applied)
+        return f"has applied {applied:,} of {total:,} log entries"
+    return "is waiting for the leader to send the dict"
+
+
+def describe_sent(engine: Engine) -> str:
+    """Return how much of a snapshot each peer has received, as sentences to append to another. Thread-safe."""
+    total = engine.snapshots.outgoing_bytes
+    return "".join(
+        f". {engine.address_of(name)} has received {peer.progress.snapshot_acked:,} of the dict's {total:,} bytes"
+        for name, peer in list(engine.peers.items())
+        if total and peer.progress.snapshot_sending is not None
+    )
