@@ -134,14 +134,17 @@ def test_the_last_check_notices_an_empty_cluster(machines):
 
 
 def test_a_recovery_is_undone(machines):
-    """The old majority carries on, although the recovered node has stopped one of its members."""
+    """The old majority carries on, although the recovered node has run alone, and has stopped one of its members."""
     a, b, c = machines
     start_cluster(machines)
     for machine in machines:
         machine.crash()
     a.paste(RECOVER, 3, answer="y")
     wait_for_output(a, "replidict get hello", "world")
-    a.run("replidict set hello recovered")
+    assert "takes no write until 2 nodes vote" in a.run("replidict status")
+    a.run(f"systemctl stop replidict; sed -i.unit 's/--discover.*//' {a.home}/service; systemctl start replidict")
+    wait_for_output(a, "replidict get hello", "world")
+    a.run(f"replidict set hello recovered && mv {a.home}/service.unit {a.home}/service")
     b.attempt("systemctl start replidict; wait $MAINPID")
     assert (b.data / "superseded").exists()
 

@@ -92,8 +92,8 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 
 def test_a_majority_that_returns_after_a_restore_is_reported(site: Site) -> None:
-    """The restored node could not see the old cluster, so both accept writes. All three nodes report that, until the
-    old ones get empty directories."""
+    """The restored node could not see the old cluster, so both run. All three nodes report that, until the old ones
+    get empty directories."""
     site.run("abc", "value")
     site.set_aside("a")
     ReplicatedDict.restore(site.path("a-old"), site.path("a"), address=site.addresses["a"])

@@ -6,7 +6,10 @@ from contextlib import ExitStack, contextmanager
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
+from replidict.node.first_majority import FirstMajority
+from replidict.raft.policy.founding import Newcomer
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.histories import INVARIANTS, Search, run_search, story_after
 from tests.simulator.mutants.mutant import Replacements
@@ -70,6 +73,7 @@ def test_each_rule_is_needed(name: str) -> None:
             run_story(story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("story", "search"),
     [
@@ -85,3 +89,18 @@ def test_a_beginning_loses_no_write(story: str, search: Search) -> None:
     with story_after(story, search) as told:
         [keys] = {told.directories[name][-1].keys for name in "abc"}
     assert keys
+
+
+def test_a_node_that_cannot_be_called_must_not_propose(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The search notices if nodes promise although they have not reached each other."""
+    report = Newcomer.report
+    monkeypatch.setattr(Newcomer, "report", lambda self: replace(report(self), unreached=[]))
+    with pytest.raises(Violation, match="unreached"), story_after("abc:!a", Search()):
+        pass
+
+
+def test_a_restored_node_must_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The search notices if a restored node writes by itself."""
+    monkeypatch.setattr(FirstMajority, "step", lambda self: None)
+    with pytest.raises(Violation, match="alone"), story_after("a", Search(is_restored=True)):
+        pass

@@ -177,7 +177,7 @@ def test_the_lost_majority_of_a_recovered_cluster_stops_at_any_address(machines)
     # Recover node 0 alone. The other two then come back at new addresses, one after the other.
     assert run("recover", str(machines.root / "0"), "--yes").returncode == 0
     machines.listed = [a, *new]
-    machines.open(0, a)["key"] = "recovered"
+    machines.open(0, a)
     old = [machines.open(1, new[0])]
     wait_until(lambda: node_of(old[0]).engine.elections.abstains, "the first one knows of the recovery")
     old.append(machines.open(2, new[1]))
