@@ -5,7 +5,6 @@ unless the user has accepted that.
 """
 
 import os
-import platform
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -30,7 +29,7 @@ def require_checks() -> None:
         return
     if os.environ.get(ALLOW_VARIABLE) != "1":
         raise ReplidictError(
-            f"on {platform.python_implementation()} {platform.python_version()}, this release of replidict can't "
+            f"on {sys.implementation.name} {sys.version.split()[0]}, this release of replidict can't "
             "notice when `d[key] += 1` overwrites another write, or `d[key].append(item)` changes only a copy. Use "
             "CPython 3.15 without compiling replidict, or a newer replidict. To go on without these checks, set the "
             f"environment variable {ALLOW_VARIABLE}=1"
