@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from replidict import ReplicatedDict, ReplidictError, StorageError
+from replidict import NotCommitted, ReplicatedDict, ReplidictError, StorageError
 from replidict.api.internals import let_attach
 from replidict.version import OLDEST, THIS, Release
 from tests.compat.old_release import EARLIER_LEVELS, sources
@@ -118,6 +118,25 @@ def test_an_old_node_is_refused(tmp_path, release):
         done = run(address, "set", "k", "v")
         assert done.exit_code != 0 and refusal_of(release) in done.stderr
         assert node.snapshot() == {}
+    finally:
+        node.kill()
+
+
+def test_a_program_cannot_write_to_a_node_at_level_7(tmp_path):
+    """It can read. Its writes, and the command `lock`, fail with what holds the level, instead of waiting for it."""
+    (address,) = own_addresses(1)
+    node = Process(tmp_path, address, options={"max_feature_level": 7})
+    node.tree = sources("2.0.0")
+    why = "has max_feature_level=7: to finish the upgrade"
+    try:
+        node.start().do("set", "k", 1)
+        with ReplicatedDict.connect(address, timeout=60) as d:
+            assert d.get("k", linearizable=True) == 1 and not d.wait_ready(0.1)
+            with pytest.raises(NotCommitted, match=why):
+                d.set("k", 2, timeout=0.5)
+        command = [sys.executable, "-m", "replidict", "lock", "x", "--node", address, "--timeout", "3", "--", "true"]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        assert done.returncode != 0 and why in done.stderr
     finally:
         node.kill()
 
