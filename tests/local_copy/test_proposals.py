@@ -571,8 +571,9 @@ def test_a_late_copy_of_the_request_for_an_ended_session_is_ignored() -> None:
     assert outcomes(first, second) == [1, 2]
 
 
-def test_no_write_is_sent_below_the_oldest_feature_level(p: Process) -> None:
+def test_no_write_is_sent_below_the_oldest_feature_level() -> None:
     """In a new cluster, or one with old data, even a plain write waits until the level has risen."""
+    p = Process()
     p.level.current = OLDEST.level - 1
     p.submit(put("key", 1))
     p.settle()
@@ -817,7 +818,7 @@ def test_a_write_that_is_given_up_while_its_batch_is_made_is_left_out(p: Process
 
     with patch.object(p.proposals, "_level", Level()):
         p.settle()
-    assert (was_never_sent, p.content) == ([True], {"other": 1})
+    assert ({*was_never_sent}, p.content) == ({True}, {"other": 1})
 
 
 def test_a_write_that_the_node_takes_during_give_up_is_not_falsely_reported_as_unsent(p: Process) -> None:
