@@ -41,6 +41,7 @@ def silence_is_no_answer() -> Replacements:
         return obstacle({each.address: each for each in reports.values()} | reports)
 
     yield founding, "obstacle_to_founding", ignoring_silence
+    yield _reporting(unreached=[])  # rule 10 would stop them, too
 
 
 @mutant
@@ -68,6 +69,7 @@ def check_the_list_when_promising() -> Replacements:
     "Rule 1. A node promises although it has learned of an address that the proposer has not asked."
     may_promise = founding.may_promise
     yield founding, "may_promise", lambda report, new: may_promise(replace(report, known=[], lookup_error=""), new)
+    yield _reporting(unreached=[])  # rule 10 would usually stop it, too
 
 
 @mutant
