@@ -24,10 +24,11 @@ def test_a_database_that_cannot_be_examined_is_not_replaced(tmp_path, monkeypatc
     """While the disk answers with errors, the node doesn't open. Afterwards, it has its data."""
     with ReplicatedDict(tmp_path) as d:
         d["price"] = 100
+    files = [str(path) for path in tmp_path.iterdir() if path.name != "lock"]
     real_stat = os.stat
 
     def stat(path, **arguments):
-        if str(path).startswith(f"{tmp_path}{os.sep}"):
+        if str(path) in files:
             raise OSError(errno.EIO, os.strerror(errno.EIO), path)
         return real_stat(path, **arguments)
 
