@@ -133,17 +133,19 @@ def test_restores_of_a_backup_from_level_7_give_no_job_number_twice(tmp_path):
     assert numbers[0] < numbers[1] < numbers[2]
 
 
-def left_by_1_3_3(path, statements):
+def left_by_1_3_3(path, statements, address=None):
     """Run a program of 1.3.3 that has the dict `d`, and ends without closing it."""
-    program = f"import os, sys, replidict\nd = replidict.ReplicatedDict(sys.argv[1])\n{statements}\nos._exit(0)"
+    opening = f"d = replidict.ReplicatedDict(sys.argv[1], address={address!r}, timeout=60)"
+    program = f"import os, sys, replidict\n{opening}\n{statements}\nos._exit(0)"
     subprocess.run([sys.executable, "-c", program, path], cwd=sources("1.3.3"), check=True, timeout=120)
     return path
 
 
 def test_a_lock_that_a_sub_dict_took_at_level_7_is_the_whole_dicts(tmp_path):
     """It has no prefix in its name. It stays held, and can be broken."""
-    path = left_by_1_3_3(tmp_path, "(lock := d.sub('a/').lock('x', ttl=3600)).acquire()")
-    with ReplicatedDict(path, timeout=60) as d:
+    [address] = own_addresses(1)
+    take = f"c = d.connect({address!r}, timeout=60); (lock := c.sub('a/').lock('x', ttl=3600)).acquire()"
+    with ReplicatedDict(left_by_1_3_3(tmp_path, take, address), address=address, timeout=60) as d:
         assert not d.lock("x").acquire(blocking=False)
         assert [each.name for each in d.locks()] == ["x"] and not d.sub("a/").locks()
         assert d.break_lock("x", token=d.leader("x").token)

@@ -158,7 +158,7 @@ def test_job_states_and_typed_values(tmp_path: Path, release: str, name: str) ->
 def test_an_export(tmp_path: Path, release: str) -> None:
     """An export of an earlier release can be imported, with its keys, values, order, deadlines and jobs."""
     with cluster(tmp_path, 1) as (d,):
-        imported = run(d, "import", str(unpacked(release, "export", tmp_path)))
+        imported = run(d, "import", str(unpacked(release, "export", tmp_path)), "--no-count-downtime")
         assert imported.exit_code == 0, imported.stderr
         assert [entry[:2] for entry in content_of(d)] == [entry[:2] for entry in expected(release, "member")]
         assert d.ttl("expiring") > 10**9 - 600

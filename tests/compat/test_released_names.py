@@ -30,6 +30,7 @@ RELEASES = sorted(names.parent.name for names in DATA.glob("*/names"))
 EXPLAINED = {
     r"^async replidict\.aio\.Queue\.cancel$": "it still returns a coroutine, unless it is given a transaction",
     r"\.Queue\.cancel: number|\.Queue\.cancel: job, which": "the argument is called job: a listed break",
+    r"^replidict\.contrib\.(patroni\.T|tooz\.(Answer|P))$": "type variables, which no page has named",
 }
 """Patterns for the recorded lines that no longer hold, and why that breaks no program or is a listed break."""
 
@@ -152,7 +153,7 @@ RECORDS = [kind for kind in CLASSES if is_dataclass(kind) or issubclass(kind, tu
 @pytest.mark.parametrize("name", ["ReplicatedDict", "Queue", "Lock", "Transaction"])
 def test_a_class_shows_its_source(name):
     """`ReplicatedDict??` in IPython finds the source."""
-    assert f"class {name}(" in inspect.getsource(getattr(replidict, name))
+    assert re.search(rf"^class {name}\b", inspect.getsource(getattr(replidict, name)), re.MULTILINE)
 
 
 def test_the_package_can_be_reloaded():
