@@ -181,8 +181,9 @@ class Status:
 
     waiting_for: str | None = None
     """What this node is waiting for, or None if its cluster takes writes, or it has stopped or is read-only. A member
-    without a leader names the other members, and what it last heard of each. Until a node with `discover` has created
-    or joined a cluster, it is a follower without peers, and its `cluster_id` is empty."""
+    without a leader names the other members, and what it last heard of each. A node that is receiving the dict says how
+    much has arrived. Until a node with `discover` has created or joined a cluster, it is a follower without peers, and
+    its `cluster_id` is empty."""
 
     level_waits_for: str | None = None
     """None if the cluster has the feature level of this release. During an upgrade, this text says which member or
