@@ -13,12 +13,13 @@ from replidict.local_copy.reads import QueryRead, Read
 from replidict.local_copy.watch_history import Interest
 from replidict.messages.effects import Answer, Page, Watching
 from replidict.messages.queries import Pairs
+from replidict.version import LEVEL
 from tests.support.state_machine import new_state_machine
 
 
 def test_a_resent_read_stays_linearizable_and_forgets_its_rows():
     sent = []
-    link = mock.Mock(post=sent.append, copy=mock.Mock(stuck=None))
+    link = mock.Mock(post=sent.append, copy=mock.Mock(stuck=None), node_level=LEVEL)
     reads = RemoteReads(link, new_state_machine().coordination, mock.Mock(), count(1).__next__, mock.Mock())
     query = QueryRead(mock.Mock(), Pairs(None), linearizable=True)
     for read in (Read(mock.Mock()), QueryRead(mock.Mock(), Pairs(None)), query):
