@@ -147,10 +147,11 @@ class OwnWrites(dict[Hashable, KeyWrites]):
     def increment_unread(self, key: Hashable, operation: cmd.Increment, codec: ValueCodec, reads: ReadSet) -> bool:
         """Add an increment without reading its key. Returns False, and adds nothing, if the transaction has already
         read or assigned the key."""
-        if key not in self and not reads.depends_on(key):
-            self._add(key, Increments(reads, key))
         own = self.get(key)
-        if not isinstance(own, Increments) or own.has_value:
+        if own is None and not reads.depends_on(key):
+            own = Increments(reads, key)
+            self._add(key, own)
+        elif not isinstance(own, Increments) or own.has_value:
             return False
         own.operations.append(operation)
         own.codecs[operation] = codec
