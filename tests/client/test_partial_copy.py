@@ -271,6 +271,8 @@ def test_get_many_is_one_query(connect, monkeypatch):
     assert d.get_many(["users/1", "users/2", "flags/a"], linearizable=True) == {"users/1": "alice", "flags/a": 1}
     with pytest.raises(ValueError, match="read fewer at a time"):
         d.get_many(str(number) * 20_000 for number in range(200))
+    with pytest.raises(ValueError, match="read fewer at a time"), d.transaction(linearizable=False) as t:
+        t.get_many(str(number) * 20_000 for number in range(200))
     assert len(asked) == 1
 
 

@@ -25,9 +25,9 @@ from benchmarks.harness.clusters import cluster
 from benchmarks.harness.jobs import Jobs
 from benchmarks.harness.settings import Settings, complaints
 from benchmarks.reports import machine, page, picture
-from benchmarks.reports.results import ANY, Caveat, Note, Result, Row, load, medians
+from benchmarks.reports.results import ANY, Caveat, Note, Result, Row, Step, load, medians
 from benchmarks.reports.terminal import plain
-from benchmarks.suite import BENCHMARKS, calls, latency
+from benchmarks.suite import BENCHMARKS, calls, counters, latency
 from benchmarks.suite.latency import timed
 from benchmarks.suite.locks import between
 from benchmarks.support.measure import percentile, run_threads
@@ -94,6 +94,14 @@ def test_make_bench_prints_the_latency_of_writes(tmp_path: Path) -> None:
     assert "left out" not in done.stdout
     assert "round 1 of 1" in done.stderr
     assert list(files.iterdir()) == []
+
+
+@pytest.mark.exhaustive
+def test_counters_are_timed_beside_a_transaction_without_one(tmp_path: Path) -> None:
+    """`counters` has a rate for each of its calls, and none of them fails."""
+    found = [each for each in counters.measure(Settings(tmp_path, quick=True, peers=())) if not isinstance(each, Step)]
+    assert [row.case["call"] for row in found] == [call for _, names in counters.COMPARISONS for call in names]
+    assert all(row.figures["rate / first"] > 0 for row in found)
 
 
 def test_each_everyday_call_is_timed_beside_a_write(tmp_path: Path) -> None:
