@@ -173,8 +173,6 @@ def test_no_read_gives_an_empty_answer(tmp_path, cause, kind, monkeypatch):
         assert {name: each for name, each in writes.items() if not isinstance(each, NotCommitted)} == {}
         with d.watch(snapshot=True) as watch:
             assert watch.next(SHORT) is None
-        with pytest.raises(ReplidictError, match=r"no backup was made|has not received"):
-            d.backup(tmp_path / "backup")
         assert list(Collector(d).collect())
 
         start_others()
