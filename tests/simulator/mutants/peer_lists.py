@@ -25,6 +25,7 @@ from tests.simulator.mutants.mutant import Replacements, mutant
 def every_peer_must_answer() -> Replacements:
     """An empty majority creates a second cluster."""
     yield founding, "obstacle_to_founding", lambda answers: None
+    yield founding, "_obstacle_in_links", lambda reports: None
     yield founding, "wanted_voters", len
     yield founding, "may_promise", lambda report, proposal: True
 
