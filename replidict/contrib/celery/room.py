@@ -2,23 +2,19 @@
 
 For a message, that room depends on the backlog. A long one needs a fixed share of the dict, and a reserve for its
 results. A short one needs only a few times its own size, so a dict that holds much other data still takes tasks.
-A chain stores a result for each step, so a backlog of chains needs room for all of those, too.
+A chain stores a result for each step, so a backlog of chains needs room for all of those, too. Each step counts as
+`SMALL_RESULT` bytes, because its real result is unknown. A task whose result doesn't fit fails with `DictFull`.
 """
 
 import json
-import time
-from contextlib import suppress
 from contextvars import ContextVar
 from statistics import mean
-from sys import getsizeof
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from celery import current_app, current_task, signals
 
 from replidict import DictFull, Queue
 from replidict.contrib.celery.site import ClusterAccess, Dict, is_in_task
-from replidict.errors import MissingRight
 
 SENDER_SHARE = 0.9
 """How much of the dict's limit may be in use, or be reserved for results, when a program sends a message."""
@@ -47,10 +43,7 @@ WRITES_PER_TASK = 2
 """A queued task needs room for this many values: its result, and the next step of its chain."""
 
 SAMPLE = 10
-"""How many results, or jobs of a queue, are read for an estimate. The first results will do, as task ids are random."""
-
-SAMPLE_EVERY = 10.0
-"""For how many seconds a process keeps that estimate. Results may be megabytes each."""
+"""How many jobs of a queue are read to estimate the steps of its chains."""
 
 CHECKS_PER_LIMIT = 10_000
 """How often a channel looks at the size of the dict while it sends as many bytes as the dict's limit."""
@@ -60,9 +53,6 @@ CHAIN_RESULTS = "replidict_chain_results"
 
 expected_quotas: dict[str, int | None] = {}
 """The prefix and `max_bytes` of this process's result backends. Their quotas exist only once a worker has run."""
-
-_result_sizes: WeakKeyDictionary[ClusterAccess, tuple[float, float]] = WeakKeyDictionary()
-"""The estimated size of a result for each broker, and the monotonic time until which that estimate is used."""
 
 _chain_being_sent: ContextVar[tuple[str, int]] = ContextVar("replidict.celery.chain", default=("", 0))
 """The task with which this thread has last started or continued a chain, and how many results it has left."""
@@ -160,7 +150,7 @@ class RoomCheck:
         limit = status.max_dict_bytes or 0
         most_needed = RESULTS_SHARE * limit
         if limit and chain_results:  # at worst, the dict holds nothing but such chains
-            most_needed = max(most_needed, status.dict_bytes / size * chain_results * self._step_size(d))
+            most_needed = max(most_needed, status.dict_bytes / size * chain_results * SMALL_RESULT)
         if limit and status.dict_bytes + most_needed > SENDER_SHARE * limit:
             d.barrier()  # the size may be out of date
             used = d.status().dict_bytes
@@ -183,50 +173,24 @@ class RoomCheck:
                 return False
         if self._reserve_for_results(d, RESULTS_SHARE * limit) <= free:
             return True
-        return self._need_of_backlog(d, size) <= free + IDLE_EXTRA * limit
-
-    def _need_of_backlog(self, d: Dict, size: int) -> float:
-        """Estimate how many bytes the queued tasks will write, from this message's size and the stored results."""
-        tasks = sum(self._lengths(d).values())
-        return tasks * WRITES_PER_TASK * max(size, self._result_size(d)) if tasks else 0
+        need_of_backlog = sum(self._lengths(d).values()) * WRITES_PER_TASK * size
+        return need_of_backlog <= free + IDLE_EXTRA * limit
 
     def _need_of_chains(self, d: Dict) -> float:
         """Estimate how many bytes the queued chains will write."""
         lengths = self._lengths(d).items()
         results = sum(_results_left_in(d.queue(self._queues + prefix), length) for prefix, length in lengths if length)
-        return results * self._step_size(d)
+        return results * SMALL_RESULT
 
     def _lengths(self, d: Dict) -> dict[str, int]:
         """Return how many tasks each queue has, by its prefix within the folder of the queues."""
         queues = d.sub(self._queues).queues()
         return {prefix: each.waiting + each.delayed + each.running for prefix, each in queues.items()}
 
-    def _step_size(self, d: Dict) -> float:
-        """Estimate how many bytes one step of a chain stores."""
-        return max(SMALL_RESULT, self._result_size(d))
-
-    def _result_size(self, d: Dict) -> float:
-        """Estimate the size of a result from the stored ones. Returns 0 if there are none."""
-        estimate, valid_until = _result_sizes.get(self._cluster, (0, 0))
-        if time.monotonic() < valid_until:
-            return estimate
-        sizes: list[int] = []
-        for prefix in self._backends():
-            with suppress(MissingRight):  # the backend may have a token of its own
-                sizes += [getsizeof(result) for _, result in d.scan(prefix, limit=SAMPLE)]
-        if not sizes:
-            return 0  # this is not kept, so that the first results count at once
-        estimate = mean(sizes)
-        _result_sizes[self._cluster] = estimate, time.monotonic() + SAMPLE_EVERY
-        return estimate
-
-    def _backends(self) -> dict[str, int | None]:
-        """Return the prefix and `max_bytes` of each backend. A sender that has none assumes that the workers do."""
-        return expected_quotas.copy() or {self._results: None}
-
     def _reserve_for_results(self, d: Dict, most: float) -> float:
         """Return how many bytes to keep free for results: `most`, or less if they reach their quota earlier."""
-        growth = {prefix: max_bytes or most for prefix, max_bytes in self._backends().items()}
+        backends = expected_quotas.copy() or {self._results: None}  # without one here, the workers may still have one
+        growth = {prefix: max_bytes or most for prefix, max_bytes in backends.items()}
         for quota in d.quotas():
             if quota.prefix in growth or quota.prefix == self._results:
                 growth[quota.prefix] = max(min(quota.max_bytes, most) - quota.used_bytes, 0)

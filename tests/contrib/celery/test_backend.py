@@ -317,7 +317,6 @@ def test_chains_need_no_room_for_ignored_or_evicted_results(node, url, query, ig
 @pytest.mark.parametrize("queue", ["queue0", "mail"])
 def test_plain_tasks_are_not_counted_as_chains(node, app, queue):
     """Chains are accepted beside a backlog of plain tasks, even if that many chains would not fit."""
-    app.backend.mark_as_done("report", "x" * (SMALL_LIMIT // 200))
     send_chains(app, 3)
     for _ in range(200):
         app.send_task("text", queue=queue)
@@ -390,45 +389,14 @@ def test_a_sender_without_a_backend_leaves_room_for_results(node, url):
 
 
 @pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
-def test_results_under_another_prefix_are_foreseen(node, url):
-    """A sender accepts only as many tasks as there is room for results, even if the backend has its own prefix."""
-    app = app_for(url, result_backend=f"{url}&prefix=results/")
-    app.backend.mark_as_done("first", "x" * 20_000)
+def test_a_large_result_says_nothing_of_other_tasks(node, app):
+    """After one large result, chains and plain tasks are accepted as before."""
+    app.backend.mark_as_done("report", "x" * (SMALL_LIMIT // 10))
+    send_chains(app, 20)
     fill(node, 0.8)
-    with pytest.raises(DictFull):
-        for _ in range(8):  # their results would take more than 15 % of the dict
-            app.send_task("text")
-
-
-@pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
-def test_the_token_of_a_broker_need_not_read_results(node, url, token_url):
-    """A sender that can't estimate the size of the results still sends."""
-    app = app_for(token_url, result_backend=f"{url}&prefix=results/")
-    app.backend.mark_as_done("first", 1)
-    fill(node, 0.8)
-    for number in range(3):
-        app.send_task("total", [number])
-    assert take_sent_arguments(app) == [0, 1, 2]
-
-
-@pytest.mark.parametrize("node", [SMALL_LIMIT], indirect=True)
-def test_senders_share_a_sample_of_the_results(node, app, monkeypatch):
-    """Results may be large, so a process doesn't read them for each message or connection."""
-    app.backend.mark_as_done("first", 1)
-    fill(node, 0.8)
-    scanned = []
-    scan = ReplicatedDict.scan
-
-    def note_scan(d, prefix="", **options):
-        scanned.append(prefix)
-        return scan(d, prefix, **options)
-
-    monkeypatch.setattr(ReplicatedDict, "scan", note_scan)
-    monkeypatch.setattr(room, "SAMPLE_EVERY", TIMEOUT)
     for _ in range(5):
-        with app.connection() as connection:
-            app.send_task("text", connection=connection)
-    assert scanned.count("celery/results/") == 1
+        app.send_task("text")
+    assert len(node.sub("celery/queues/")) == 25
 
 
 def test_a_result_without_a_quota_costs_no_query(app, monkeypatch):
@@ -496,25 +464,16 @@ def test_a_slow_chord_keeps_its_first_parts(node, app):
 
 
 @pytest.mark.parametrize("node", [LIMIT], indirect=True)
-@pytest.mark.parametrize("backlog", [1, 8])
-def test_no_result_is_evicted_by_default(node, token_url, caplog, backlog):
-    """Without `max_bytes`, results may take most of the dict. Sending then raises `DictFull` and says what to do, while
-    the results of all accepted tasks still fit, although they are much larger than the messages."""
+def test_no_result_is_evicted_by_default(node, token_url, caplog):
+    """Without `max_bytes`, results may take most of the dict. Sending then raises `DictFull` and says what to do."""
     app = app_for(token_url)
     result = "x" * (LIMIT // 100)
     sent = []
-
-    def work():
-        for task_id in sent[len(node.sub("celery/results/")) :]:
-            app.backend.mark_as_done(task_id, result)
-        app.control.purge()
-
     with pytest.raises(DictFull, match=r"was not sent.*task_ignore_result.*max_bytes="):
-        for number in range(200):
+        for _ in range(200):
             sent.append(app.send_task("text").id)
-            if number % backlog == 0:
-                work()
-    work()
+            app.backend.mark_as_done(sent[-1], result)
+            app.control.purge()
     assert len(sent) > 75 and all(app.AsyncResult(each).result == result for each in sent)
     assert not node.quotas() and "quota" not in caplog.text
 
