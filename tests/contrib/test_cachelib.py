@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from cachelib.serializers import RedisSerializer, SimpleSerializer
-from flask import Flask, Response, session
+from flask import Flask, Response, get_flashed_messages, session
 from flask_caching import Cache
 from flask_session import Session  # type: ignore[import-untyped]
 
@@ -135,6 +135,23 @@ def test_every_change_to_a_session_is_stored(replidict_dict: Dict, pickle: bool)
     assert in_request(lambda: repr(session["cart"])) == "[True, 2]"
     in_request(lambda: (elsewhere(in_request, lambda: session.update(theme="light")), session.update(theme="dark")))
     assert in_request(lambda: session["theme"]) == "dark"
+
+
+@pytest.mark.parametrize("is_permanent", [False, True])
+def test_showing_the_only_flashed_message_drops_no_login(replidict_dict: Dict, is_permanent: bool) -> None:
+    """The request that shows the message empties the session, so Flask-Session deletes it. That is no logout."""
+    in_request = run_views_with(ReplidictCache(replidict_dict), SESSION_PERMANENT=is_permanent)
+    in_request(lambda: [*map(session.pop, ["user", "theme", "cart"])])
+    in_request(lambda: (elsewhere(in_request, get_flashed_messages), session.update(user="bob")))
+    assert in_request(lambda: session.get("user")) == "bob"
+
+
+def test_an_unchanged_session_with_a_flashed_message_undoes_no_login(replidict_dict: Dict) -> None:
+    """Like any other unchanged session, it is only renewed."""
+    in_request = run_views_with(ReplidictCache(replidict_dict))
+    in_request(lambda: [*map(session.pop, ["user", "theme", "cart"])])
+    in_request(lambda: elsewhere(in_request, lambda: session.update(user="bob")))
+    assert in_request(lambda: session.get("user")) == "bob"
 
 
 def test_a_request_that_changes_nothing_renews_the_session(replidict_dict: Dict) -> None:
