@@ -133,32 +133,32 @@ EXPORT = '{"replidict_export": 1}\n{"key": "a", "value": 1}\n%s\n{"replidict_exp
         ('{"a": 1,\n "b": {"c": 1,\n "c": 2}}', "^the key 'c' occurs twice in one object"),
         ('{"a": 1}\n{"b": 1}\n{"a": 2}', "line 3: duplicate key 'a', first used on line 1$"),
         ('{"id": 1}\n{"a": 1, "id": 2}', "line 2: duplicate key 'id', first used on line 1$"),
-        ('{"a": 1,\n "b": 1e999}', "^'1e999' is too large for a float"),
-        ('{"a": 1}\n{"b": 1e999}', "'1e999' is too large for a float.* begins on line 2"),
-        ('{"a": 9007199254740993.0}', "'9007199254740993.0' can't be stored exactly as a float"),
-        ('{"a": 1e-400}', "'1e-400' can't be stored exactly as a float"),
+        ('{"a": 1,\n "b": 1e999}', "^line 2: a number is too large for a float"),
+        ('{"a": 1}\n{"b": 1e999}', "^line 2: a number is too large for a float"),
+        ('{"a": 9007199254740993.0}', "a number can't be stored exactly as a float"),
+        ('{"a": 1e-400}', "a number can't be stored exactly as a float"),
         ('{"a": 1,\n "b": [2,]}', "line 2: .* no comma before a closing bracket"),
-        ('{"a": 1,\n "b" 2}', "line 2: it is not valid JSON. Expecting ':' delimiter: '2}'"),
-        ('{"a": 1}\n[2]', "line 2: \\[2\\] is not a JSON object"),
+        ('{"a": 1,\n "b" 2}', "line 2: it is not valid JSON. Expecting ':' delimiter: column 6"),
+        ('{"a": 1}\n[2]', "line 2: it is not a JSON object"),
         ('{"a": ' + "[" * 100_000, "it is nested too deeply"),
         ('{"a": ' + "[" * 99 + "]" * 99 + "}", "line 1: 'a': can't store the part at .*: it is nested more than"),
         ("a: 1\nb: 2", "line 1: it is not valid JSON.* pass --format"),
         ('[{"a": 1}]', "is not a JSON object.* pass --key FIELD$"),
-        ('\n// settings\n{"a": 1}', "line 2: .*'// settings'. JSON has no comments"),
+        ('\n// settings\n{"a": 1}', "line 2: .*column 1. JSON has no comments"),
         ('{"a": "' + "x" * 20_000 + '"}', "line 1: 'a': the value has 20,003 bytes, and the node takes 10,000"),
         (EXPORT % '{"key": "a", "value": 2}', "line 3: duplicate key 'a', first used on line 2"),
         (
             EXPORT % '{"key": 1, "value": 2}\n{"key": 1.0, "value": 2}',
             "line 4: duplicate key 1.0, first used on line 3",
         ),
-        (EXPORT % "[0]", "line 3: it is not a JSON object: '\\[0\\]'"),
+        (EXPORT % "[0]", "line 3: it is not a JSON object$"),
         ("\n".join(sorted((EXPORT % '{"key": "b", "value": 1}').splitlines())), "line 3: this export was sorted"),
         (EXPORT % '{"key": "b"}', "line 3: an entry must have a key and a value"),
         (EXPORT % '{"key": "b", "value": 1, "ttl": 0}', "line 3: ttl must be a number of seconds above 0"),
         (EXPORT % '{"key": "b", "value": 1, "ttl": 1, "exported_at": NaN}', "line 3: exported_at must be a Unix time"),
-        (EXPORT % '{"key": "b", "value": {"$date": "soon"}}', "line 3: 'soon' is not a valid date"),
-        (EXPORT % '{"key": "b", "value": {"$time": 5}}', "line 3: 5 is not a valid time"),
-        (EXPORT % '{"key": "b", "value": {"$time": "10:00[No/Where]"}}', "line 3: .* not a valid time: .*No/Where"),
+        (EXPORT % '{"key": "b", "value": {"$date": "soon"}}', "line 3: a \\$date is invalid"),
+        (EXPORT % '{"key": "b", "value": {"$time": 5}}', "line 3: a \\$time is invalid"),
+        (EXPORT % '{"key": "b", "value": {"$time": "10:00[No/Where]"}}', "line 3: .* time zone that this machine"),
         (EXPORT % '{"key": "b", "value": {"$colour": "red"}}', "line 3: unknown type \\$colour"),
         (EXPORT % '{"key": [1], "value": 2}', "line 3: .*a key can't hold a list"),
         (EXPORT % '{"key": "b', "line 3: it is not valid JSON. Unterminated string"),
@@ -219,7 +219,7 @@ def test_exports_with_byte_order_marks_can_be_joined():
     "content", ['"$tuple": "abc"', '"$set": {"a": 1}', '"$dict": ["ab"]', '"$dict": [[1, 2], [1, 3]]']
 )
 def test_a_container_is_not_made_from_something_else(content):
-    with pytest.raises(InvalidFile, match=r"line 3: .* is not a valid"):
+    with pytest.raises(InvalidFile, match=r"line 3: .* is invalid: "):
         read(EXPORT % f'{{"key": "b", "value": {{{content}}}}}')
 
 
@@ -249,7 +249,7 @@ def test_a_time_with_a_zone_keeps_its_instant(text, local):
 
 @pytest.mark.parametrize(("tag", "text"), [("$datetime", "2026-07-01T12:00:00+05:00"), ("$time", "12:00:00+05:00")])
 def test_an_offset_that_contradicts_the_zone(tag, text):
-    with pytest.raises(InvalidFile, match="its offset does not match Europe/Berlin"):
+    with pytest.raises(InvalidFile, match="its offset does not match its zone"):
         read_time(f"{text}[Europe/Berlin]", tag)
 
 
@@ -283,7 +283,9 @@ DOTENV_VALUES = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("name", [".env", "conf/app.env", ".env.local", "app.env.local", "PROD.ENV"])
+@pytest.mark.parametrize(
+    "name", [".env", "conf/app.env", ".env.local", "app.env.local", "PROD.ENV", "env.production", ".env-ci"]
+)
 def test_a_dotenv_file(name):
     """`import` reads each value of a .env file as the same string that python-dotenv reads, whatever the file's
     encoding and line endings."""
@@ -340,7 +342,7 @@ def test_an_invalid_dotenv_file(text, why):
         ("app.json", "port = 25", "not valid JSON"),
         ("app.env", '{"port": 25}', "must have the form NAME=value"),
         ("app.toml", '{"port": 25}', "not valid TOML"),
-        ("app.toml", "a = 1\nb = 1e999", "'1e999' is too large for a float"),
+        ("app.toml", "a = 1\nb = 1e999", "line 2: a number is too large for a float"),
     ],
 )
 def test_the_format_is_not_guessed_from_the_content(name, text, why):
@@ -368,7 +370,7 @@ def test_the_name_or_the_option_chooses_the_parser(name, file_format, text, expe
     assert exactly_equal(read_dict(text, name, file_format), expected)
 
 
-@pytest.mark.parametrize(("name", "file_format"), [("A.CSV", None), ("a.tsv", None), ("a.txt", None), ("-", "csv")])
+@pytest.mark.parametrize(("name", "file_format"), [("A.CSV", None), ("a.tsv", None), ("env.txt", None), ("-", "csv")])
 def test_the_names_of_a_table(name, file_format):
     """A table may have each suffix that spreadsheets give it."""
     assert read_dict("sku\tn\na\t1\n", name, file_format, key="sku") == {"a": {"n": "1"}}
@@ -504,3 +506,35 @@ def test_no_terminal_escape_gets_into_an_error(value):
     with pytest.raises(InvalidFile) as caught:
         read(EXPORT % f'{{"key": "b", "value": {value}}}')
     assert str(caught.value).isprintable()
+
+
+@pytest.mark.parametrize(
+    ("text", "name", "key"),
+    [
+        ("PASSWORD=hunter2\n", "-", None),
+        ("PASSWORD=hunter2-é\n".encode("cp1252"), ".env", None),
+        ('{"password": hunter2}', "-", None),
+        ('{"password": 2222e2222}', "-", None),
+        ('["hunter2"]', "-", None),
+        ('["hunter2"]', "-", "id"),
+        ("password = hunter2", "a.toml", None),
+        ("password = 2222e-2222", "a.toml", None),
+        ("user,password\nann,hunter2,with,commas\nbob,x\n", "a.csv", "id"),
+        ("user,password\nann,a;hunter2;b;c\nbob,x\n", "a.csv", "id"),
+        (EXPORT % '{"value": "hunter2"}', "-", None),
+        (EXPORT % '{"key": "b", "value": "hunter2', "-", None),
+        *(
+            (EXPORT % json.dumps({"key": "b", "value": {tag: "hunter2"}}), "-", None)
+            for tag in ("$datetime", "$float", "$bytes", "$msgpack", "$set")
+        ),
+        ('{"password": ' + "[" * 99 + '"hunter2"' + "]" * 99 + "}", "-", None),
+        (ETCD.replace("eWVz", "hunter2!"), "-", None),
+        (CONSUL.replace("My4xMA==", "hunter2!"), "-", None),
+    ],
+    ids=lambda value: str(value)[-30:],
+)
+def test_no_error_quotes_a_value(text, name, key):
+    """Any value may be a secret, and errors end up in logs."""
+    with pytest.raises(InvalidFile) as caught:
+        read(text, name, key=key)
+    assert "hunter2" not in str(caught.value) and "2222" not in str(caught.value)

@@ -221,6 +221,8 @@ def test_wrong_json_records_are_refused(node, text, why):
         ("Sorted by,sku\nDate,2026-01-01\n\nsku,price\ntea,3\n", 4),
         ("sku,name,price\ntea,Tea,3\nstock,sku,name\n4,mug,Mug\n", 3),
         ("sku,a,b\ntea,3,4\n\ufeffsku,b,a\nmug,4,3\n", 3),
+        ("sku,price\ntea,3\nsku,stock\noil,400\n", 3),
+        ("sku,price\ntea,3\n\nSKU,stock\noil,400\n", 4),
         ("sku,price\ntea,3\nSKU,Price\nmug,4\n", 3),
         ("sku,price\ntea,3\nprice,sku\n4,mug\n", 3),
         ("sku,name,price\ntea,Tea,3\nsku,name,stock\nmug,Mug,4\n", 3),
@@ -256,17 +258,37 @@ def test_what_is_left_out_or_doubtful_gets_a_hint(capsys):
         assert part in hint
 
 
-def test_an_index_of_pandas_is_kept_unless_it_counts_the_rows():
-    """An unnamed first column, such as the index that pandas writes, is imported unless it just numbers the rows. It
-    may be data, such as zip codes."""
-    assert read(",sku\n10115,a\n1,b\n") == {"a": {"": "10115"}, "b": {"": "1"}}
-
-
-def test_an_index_with_a_gap_gets_one_message(capsys):
-    """After a filter, pandas' index may as well be ids. The error says so, and no hint calls it row numbers."""
-    with pytest.raises(InvalidFile, match="line 3: column 1 has no name, and doesn't count the rows"):
-        read(",sku\n0,a\n2,b\n5,c\n")
+@pytest.mark.parametrize(
+    "labels",
+    [["0", "2", "5"], ["0", "1", "0"], ["10115", "1"], ["Norway", "Chile"], ["", "a"], [*map(str, range(3000)), "9"]],
+    ids=["filtered", "concatenated", "zip codes", "labels", "first label missing", "late gap"],
+)
+def test_an_unnamed_first_column_is_kept_unless_it_counts_all_rows(labels, capsys):
+    """pandas and R write their index there, which may as well be ids."""
+    data = ",sku\n" + "".join(f"{label},k{number}\n" for number, label in enumerate(labels))
+    assert read(data) == {f"k{number}": {"": label} for number, label in enumerate(labels)}
     assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize("labels", [("Norway", "Chile"), ("0", "1")])
+@pytest.mark.parametrize(
+    "data",
+    [
+        '"","people","area"\n"{}",,385\n"{}",19.6,756\n',
+        "Countries;;\n\n;people;area\n{};;385\n\n;people;area\n{};19.6;756\n",
+    ],
+)
+def test_an_unnamed_first_column_may_have_the_keys(data, labels):
+    """`--key ""` names it, even if it counts the rows."""
+    rows = [{"people": "", "area": "385"}, {"people": "19.6", "area": "756"}]
+    assert read(data.format(*labels), "") == dict(zip(labels, rows, strict=True))
+
+
+@pytest.mark.parametrize("ending", ["\n", "\r\r\n"])
+@pytest.mark.parametrize("row", ["ID,Indonesia", "id,900", "id,-0.5"])
+def test_a_key_may_be_the_name_of_its_column(row, ending):
+    """Lists of countries and of words have such a row."""
+    assert list(read(ending.join(["id,value", "HU,7", row, "IE,8"]), "id")) == ["HU", row[:2], "IE"]
 
 
 def test_a_byte_order_mark_within_a_cell_stays():
@@ -298,8 +320,7 @@ def test_a_file_may_have_only_keys():
         ('sku\ta\n1\t"Hello\n2\tTea\n3\t12"\n', "line 2: a quote opens a cell that ends on line 4"),
         ('sku\t12"\n1\t"Hello\t\n2\t12"\n', "line 2: a quote opens a cell that ends on line 3"),
         ('sku|a\n1|"Hello\n2|12"\n', "line 2: a quote opens a cell that ends on line 3"),
-        (",sku\n0,a\nMazda,b\n", "line 3: column 1 has no name, and doesn't count the rows"),
-        (",sku,n\n1,a,1\n907,b,2\n", "line 3: column 1 has no name, and doesn't count the rows"),
+        (",people,area\nNorway,5.5,385\n", r"It has '', 'people', 'area'\. "),
         ("sku,,n\na,,1\nb,x,2\n", "line 3: column 2 has a value, but no name"),
         (CLEAN + "\n\nD,Pot\n", "line 8: this row has 2 cells, but the header on line 1 names 3"),
         (CLEAN + "D,Pot,3,50\n", "line 6: this row has 4 cells, but the header on line 1 names 3"),
@@ -318,9 +339,10 @@ def test_an_ambiguous_csv_file_is_refused(data, why):
         read(data)
 
 
-def test_a_csv_file_is_not_held_in_memory():
+@pytest.mark.parametrize("index", ["row", ""])
+def test_a_csv_file_is_not_held_in_memory(index):
     """Reading a CSV file takes less than a quarter of its size in memory, so it may have any number of rows."""
-    data = ("sku,text\n" + f"k,{'x' * 1000}\n" * 4000).encode()
+    data = (f"{index},sku,text\n" + "".join(f"{number},k,{'x' * 1000}\n" for number in range(4000))).encode()
     tracemalloc.start()
     try:
         assert sum(1 for _ in entries(data)) == 4000
@@ -444,7 +466,7 @@ def test_a_sqlite_table_keeps_its_types_and_its_names(node):
         ("shop.db --table users --key sku", "no column 'sku'. It has 'id', 'name', 'photo'"),
         ("shop.db --table users --key id", "row 2: the key is missing"),
         ("shop.db --table users --key name", "duplicate key 'ann'"),
-        ("shop.db --table broken --key id", "SQLite can't read it: Could not decode"),
+        ("shop.db --table broken --key id", "SQLite can't read it: Could not decode to UTF-8 column 'name'. "),
         ("shop.db --table users", "--table needs --key"),
         ("shop.db", "pass --table NAME and --key COLUMN. Its tables: 'users', 'broken'"),
         ("shop.db --table users --key id --encoding cp1252", "are for text files"),
@@ -498,7 +520,7 @@ def test_an_export_to_sqlite_imports_again(node, words):
         assert 3000 < other.ttl("session") <= 3601 and other.ttl("1") is None
         assert [job.priority for job in other.queue("mail/").scan()] == [2]
     run_sql("UPDATE entries SET value = 'Zoe' WHERE value LIKE '%Zoë%'")
-    assert "row 1: its value 'Zoe' is not valid JSON" in run(node, "import", "shop.db", *words).stderr
+    assert "row 1: the column 'value': it is not valid JSON" in run(node, "import", "shop.db", *words).stderr
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="SIGTERM can't be handled there")

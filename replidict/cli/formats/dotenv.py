@@ -26,7 +26,7 @@ _VARIABLE = re.compile(r"\\.|\$(\{|\w++)", re.DOTALL)
 
 
 def read_dotenv(text: str) -> Iterator[FileEntry]:
-    """Read the entries of a `.env` file. Raises `InvalidFile`, which quotes no values, because they may be secrets."""
+    """Read the entries of a `.env` file. Raises `InvalidFile`."""
     earlier_names: set[str] = set()
     position = 0
     line = 1

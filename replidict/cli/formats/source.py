@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from typing import IO, Any, NamedTuple
 
 from replidict.messages.client_messages import JobDetails
-from replidict.text import brief, printable
+from replidict.text import printable
 
 CHUNK = 64 * 1024
 """How many bytes to read at a time."""
@@ -40,7 +40,8 @@ class FileEntry(NamedTuple):
 
 
 class InvalidFile(Exception):
-    """The file can't be imported. The reason may quote the file, so it is shortened and made safe for a terminal."""
+    """The file can't be imported. The reason never quotes a value, which may be a secret. It may quote a key or a
+    name, so it is shortened and made safe for a terminal."""
 
     def __init__(self, why: str, line: int | None = None) -> None:
         why = printable(why, 500)
@@ -90,9 +91,8 @@ def _check_text(text: str, encoding: str, lines_before: int) -> None:
         why = "it has a null byte, so the file is binary or damaged. Unpack an archive, and save a spreadsheet as CSV"
         raise InvalidFile(why, lines_before + line_at(text, position))
     if not text.isascii() and (bad_character := _UNDECODED.search(text)):
-        line = line_at(text, bad_character.start())
-        quoted = brief(text.split("\n")[line - 1].strip())
-        raise InvalidFile(f"{quoted} is not {encoding}: {_NAME_ENCODING}", lines_before + line)
+        line = lines_before + line_at(text, bad_character.start())
+        raise InvalidFile(f"it is not {encoding}: {_NAME_ENCODING}", line)
 
 
 def split_lines(chunks: Iterable[str], limit: int) -> Iterator[str]:

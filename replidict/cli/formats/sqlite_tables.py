@@ -132,7 +132,7 @@ def _exported_entry(row: dict[str, Any]) -> FileEntry:
             try:
                 fields[name] = from_line(str(fields[name]))
             except ValueError as error:
-                raise ValueError(f"its {name} {brief(fields[name])} is not valid JSON: {error}") from error
+                raise ValueError(f"the column {name!r}: {error}") from error
     return entry_of(fields, None)
 
 
@@ -196,7 +196,8 @@ def _errors_as_invalid_file() -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as error:
-        raise InvalidFile(f"SQLite can't read it: {error}") from error
+        why = str(error).partition(" with text ")[0]  # Python quotes a cell that is not UTF-8
+        raise InvalidFile(f"SQLite can't read it: {why}") from error
 
 
 # -- export -----------------------------------------------------------------------------------------------------------

@@ -19,14 +19,14 @@ from decimal import Decimal
 from functools import partial
 from typing import Any
 from uuid import UUID
-from zoneinfo import ZoneInfo
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
 
 from replidict.cli.output import shortened
 from replidict.fsm.values.codec import decode, encode
 from replidict.fsm.values.strict_parsing import InvalidValue, unique_members
-from replidict.text import MAX_INT_BITS, brief, is_utf8
+from replidict.text import MAX_INT_BITS, is_utf8
 
 
 def _from_iso(kind: type[dt.datetime] | type[dt.time], text: str) -> dt.datetime | dt.time:
@@ -48,12 +48,12 @@ def _from_iso(kind: type[dt.datetime] | type[dt.time], text: str) -> dt.datetime
             return local
     if isinstance(parsed, dt.datetime) and text.endswith(("Z", "-00:00")):
         return parsed.astimezone(zone)
-    raise ValueError(f"its offset does not match {zone.key}: remove either the offset or the zone")
+    raise InvalidValue("its offset does not match its zone: remove one of them")
 
 
 def _require_list(content: Any) -> list[Any]:
     if type(content) is not list:
-        raise ValueError("a list is expected")
+        raise InvalidValue("a list is expected")
     return content
 
 
@@ -140,5 +140,9 @@ def from_tagged(value: dict[str, Any]) -> Any:
         return read(content)
     except MemoryError:
         raise
-    except Exception as error:  # each type raises errors of its own, such as `ZoneInfoNotFoundError`
-        raise InvalidValue(f"{brief(content)} is not a valid {name[1:]}: {shortened(str(error), 200)}") from error
+    except InvalidValue as error:
+        raise InvalidValue(f"a {name} is invalid: {error}") from error
+    except ZoneInfoNotFoundError as error:
+        raise InvalidValue(f"a {name} has a time zone that this machine doesn't know") from error
+    except Exception as error:  # each type raises errors of its own, and most of them quote the content
+        raise InvalidValue(f"a {name} is invalid") from error

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from replidict.cli.formats.input_limits import MAX_DIGITS, MAX_TOKENS, TOO_DEEP, TOO_MANY_DIGITS, why_unreadable
 from replidict.cli.formats.source import FileEntry, InvalidFile, line_at
 from replidict.fsm.values.decoding import MAX_DEPTH
-from replidict.fsm.values.strict_parsing import exact_float
+from replidict.fsm.values.strict_parsing import InvalidNumber, exact_float
 
 _PART = r"""(?:[\w-]++|"(?>[^"\\\n]++|\\.)*+"|'[^'\n]*+')"""
 _DEEP_KEY = re.compile(rf"(?:^|[\[{{,])(?>[ \t]*+{_PART}[ \t]*+\.){{{MAX_DEPTH + 1}}}", re.MULTILINE)
@@ -27,6 +27,8 @@ def read_toml(text: str) -> Iterator[FileEntry]:
         table = tomllib.loads(text, parse_float=exact_float)
     except tomllib.TOMLDecodeError as error:
         raise InvalidFile(f"it is not valid TOML: {error}") from error
+    except InvalidNumber as error:
+        raise InvalidFile(str(error), line_at(text, text.find(error.text))) from None
     except (ValueError, RecursionError) as error:
         raise InvalidFile(why_unreadable(error)) from None
     return (FileEntry(None, key, value) for key, value in table.items())

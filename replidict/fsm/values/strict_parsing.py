@@ -12,6 +12,14 @@ class InvalidValue(ValueError):
     """A hook has refused a value, although its syntax is correct."""
 
 
+class InvalidNumber(InvalidValue):
+    """A number doesn't fit a float. The message doesn't quote its `text`, which may be a secret that lacks quotes."""
+
+    def __init__(self, why: str, text: str) -> None:
+        super().__init__(why)
+        self.text = text
+
+
 def unique_members(pairs: list[Any]) -> dict[Any, Any]:
     """Make a dict of (key, value) pairs. Raises `InvalidValue` if two keys are equal."""
     members = dict(pairs)
@@ -22,10 +30,10 @@ def unique_members(pairs: list[Any]) -> dict[Any, Any]:
 
 
 def finite_float(text: str) -> float:
-    """Convert a number to a float. Raises `InvalidValue` if it would become infinite."""
+    """Convert a number to a float. Raises `InvalidNumber` if it would become infinite."""
     number = float(text)
     if math.isinf(number) and not text.endswith("inf"):  # TOML allows `inf`
-        raise InvalidValue(f"{brief(text)} is too large for a float")
+        raise InvalidNumber("a number is too large for a float", text)
     return number
 
 
@@ -34,5 +42,5 @@ def exact_float(text: str) -> float:
     number = finite_float(text)
     vanishes = number == 0 and any(digit in "123456789" for digit in text.lower().partition("e")[0])
     if vanishes or (abs(number) >= 2**53 and Decimal(text) != Decimal(repr(number))):
-        raise InvalidValue(f"{brief(text)} can't be stored exactly as a float: write it as an integer or a string")
+        raise InvalidNumber("a number can't be stored exactly as a float: write it as an integer or a string", text)
     return number
