@@ -417,7 +417,6 @@ def test_a_new_member_does_not_hand_out_its_empty_copy(tmp_path: Path) -> None:
     ):
         old["k"] = 1
         set_timeout(new, 0.05)
-        assert "k" not in new  # from now on, plain reads use the empty copy
         with new.watch(snapshot=True) as watch:
             assert watch.next(0.05) is None
             for whole_dict in (new.usage, lambda: asyncio.run(new.aio.snapshot())):

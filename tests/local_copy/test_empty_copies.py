@@ -193,9 +193,10 @@ def test_neither_http_nor_the_command_gives_an_empty_answer(tmp_path, cause):
                 assert client.get(f"{path}timeout={SHORT}").status_code == 503, path
             assert client.get("/locks").status_code == 503
         reads = ["get a/k", "keys", "keys --values", "export", "jobs", "jobs a/jobs/", "locks", "usage", "quota list"]
-        for words in [*reads, "token list", f"backup {tmp_path / 'backup'}"]:
+        for words in [*reads, "token list"]:
             done = command.run(d, *words.split(), "--timeout", "0.3")
             assert done.exit_code > 2 and not done.stdout, (words, done.output)
+        assert "no backup was made" in command.run(d, "backup", tmp_path / "backup").output
 
 
 @pytest.mark.slow

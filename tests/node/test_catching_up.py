@@ -13,8 +13,8 @@ from types import SimpleNamespace
 import pytest
 
 from replidict import NotCommitted, ReadTimeout, ReplicatedDict
-from replidict.node.catching_up import ProgressMarks
 from replidict.raft import install_snapshot
+from replidict.raft.catching_up import ProgressMarks
 from tests.support.clusters import (
     QUICK,
     cluster,

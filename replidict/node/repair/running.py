@@ -3,7 +3,6 @@
 from math import inf
 
 from replidict.errors import StorageError
-from replidict.node.catching_up import describe_received
 from replidict.node.repair.files import (
     MEMBER,
     REPAIR,
@@ -12,6 +11,7 @@ from replidict.node.repair.files import (
     read_record,
     write_record,
 )
+from replidict.raft.catching_up import describe_received
 from replidict.raft.engine import Engine
 from replidict.runtime.files import exists
 from replidict.runtime.logging_thread import Logger
