@@ -48,9 +48,10 @@ class PartContent(NamedTuple):
     files: Files
 
     @property
-    def began(self) -> int:
-        """The time of its first snapshot, or 0."""
-        return self.files.snapshots[0].time if self.files.snapshots else 0
+    def overlaps_from(self) -> int:
+        """The time from which a file in another part is clearly later than this part's first snapshot."""
+        began = self.files.snapshots[0].time if self.files.snapshots else 0
+        return began + 2  # the time of a segment is rounded up
 
 
 def part_named(folder: str) -> Part | None:
@@ -80,7 +81,7 @@ def parts_of(archive: ArchivePlace) -> dict[Part, PartContent]:
 def rivals(parts: dict[Part, PartContent]) -> list[Part]:
     """Return the earlier parts that have the last part's number, or were still written after the last had begun."""
     *earlier, last = parts
-    clearly_later = parts[last].began + 2  # the time of a segment is rounded up
+    clearly_later = parts[last].overlaps_from
     return [part for part in earlier if part.number == last.number or parts[part].files.written >= clearly_later]
 
 

@@ -493,8 +493,8 @@ def read_part(archive, monkeypatch):
 @pytest.mark.parametrize("old_cluster", ["writes", "is idle"])
 def test_readers_get_the_latest_part_while_the_old_cluster_runs(archive, node, monkeypatch, caplog, old_cluster):
     """If a restored cluster uploads to the same archive while the old one still runs, readers get the restored
-    cluster's folder, and the old cluster logs that once. If the old one has uploaded since, readers are warned, because
-    the restore may be only a trial."""
+    cluster's folder, and the old cluster logs that once. Readers are warned and a restore is refused, because the
+    restore may be only a trial. An idle old cluster uploads one snapshot for that."""
     running = node.uploader(archive)
     running.upload(node.write(2))
     # A restored cluster has the same identity, a new cluster id and a much higher revision.
@@ -505,10 +505,12 @@ def test_readers_get_the_latest_part_while_the_old_cluster_runs(archive, node, m
     before = dict(archive.files)
     for _ in range(2):
         running.tidy()
-    assert archive.files == before and caplog.text.count("and not this cluster's in 0001-") == 1
+    assert len(archive.files.keys() - before.keys()) == (1 if old_cluster == "is idle" else 0)
+    assert caplog.text.count("and not this cluster's in 0001-") == 1
     assert read_part(archive, monkeypatch) == 2  # the number of the folder that readers get
-    assert ("had started: memory/0001-" in caplog.text) == (old_cluster == "writes")
-    assert ("folder out of the archive" in caplog.text) == (old_cluster == "writes")
+    assert "had started: memory/0001-" in caplog.text and "folder out of the archive" in caplog.text
+    with pytest.raises(StorageError, match="two histories overlap"):
+        sources.open_source("memory").refuse_overlap()
     assert "stop it and move its folder away" in caplog.text  # deleting it could lose writes
 
 
