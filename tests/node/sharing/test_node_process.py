@@ -311,6 +311,17 @@ def test_a_protection_that_the_node_lacks_is_refused(tmp_path, host, name):
         open_shared(tmp_path / "d", address=address, **{name: values[name]}).close()
 
 
+@pytest.mark.parametrize("host", ["node process", "serve"])
+def test_another_archive_than_that_of_the_node_is_refused(tmp_path, host):
+    """The program would believe that its archive has the data. A link to the node's archive is not another one."""
+    open_node = open_attachable if host == "serve" else open_shared
+    (tmp_path / "link").symlink_to(tmp_path / "old")
+    with open_node(tmp_path / "d", options=QUICK, archive=tmp_path / "old"):
+        with pytest.raises(ValueError, match=r"running with another archive= than .*new\. To change it, stop all"):
+            open_shared(tmp_path / "d", timeout=0.1, archive=tmp_path / "new")
+        open_shared(tmp_path / "d", archive=tmp_path / "link").close()
+
+
 def test_the_secret_is_not_shown(tmp_path: Path) -> None:
     """The secret is neither in the node process's command line or environment nor in a file."""
     (address,) = free_addresses(1)
