@@ -9,14 +9,14 @@ from replidict.api.queues import JobCounts
 from replidict.api.scheduling.records import decode_record, describe_schedule, records_of
 from replidict.cli.literals import hint_at_prefix, json_field, shown, utf8, value_cell
 from replidict.cli.options import NodeOptions, as_json_option, node_options, unknown_if_interrupted
-from replidict.cli.output import Failure, print_json, print_result, print_table, shortened
+from replidict.cli.output import Failure, print_json, print_result, print_table, progress, shortened
 from replidict.client.rpc import Client
 from replidict.errors import EncodingError
 from replidict.fsm.queues import DIGITS, JobState
 from replidict.fsm.values.codec import LABEL, decode
 from replidict.messages import client_messages as msg
 from replidict.messages.peer_messages import NUMBER_MAX
-from replidict.text import brief
+from replidict.text import brief, counted
 
 PREFIX_MAX = 1000
 """How many characters the prefix of a queue may have."""
@@ -26,20 +26,28 @@ SHOWN = 10
 NUMBER = click.IntRange(0, NUMBER_MAX)
 
 
+def _number_or_all(text: str) -> int | Literal["all"]:
+    if text == "all":
+        return "all"
+    if not text.isdecimal() or int(text) > NUMBER_MAX:
+        raise ValueError(f"{brief(text)} is neither the number of a job nor 'all'")
+    return int(text)
+
+
 @click.command()
 @click.argument("prefix", type=utf8, required=False)
 @click.option(
     "--state", type=click.Choice(get_args(JobState)), metavar="STATE",
     help="Only waiting, delayed, running or failed jobs.",
 )  # fmt: skip
-@click.option("--retry", type=NUMBER, metavar="NUMBER", help="Make this failed job wait again.")
+@click.option("--retry", type=_number_or_all, metavar="NUMBER|all", help="Make this failed job, or all, wait again.")
 @click.option("--cancel", type=NUMBER, metavar="NUMBER", help="Remove this job.")
 @as_json_option
 @node_options
 def jobs(
     prefix: str | None,
     state: JobState | None,
-    retry: int | None,
+    retry: int | Literal["all"] | None,
     cancel: int | None,
     as_json: bool,
     node: NodeOptions,
@@ -62,7 +70,9 @@ def jobs(
         raise click.UsageError("give only one of --state, --retry and --cancel")
     hint_at_prefix(prefix)
     with node.connector()() as client, unknown_if_interrupted(client):
-        if retry is not None:
+        if retry == "all":
+            _retry_all(client, prefix, as_json)
+        elif retry is not None:
             _change_job(client, prefix, retry, "retry", as_json)
         elif cancel is not None:
             _change_job(client, prefix, cancel, "cancel", as_json)
@@ -86,6 +96,22 @@ def _change_job(client: Client, prefix: str, number: int, change: Literal["retry
         _hint_at_queues(client, prefix)
         kind = "failed job" if change == "retry" else "job"
         raise Failure(f"the queue {prefix!r} has no {kind} {number}")
+
+
+def _retry_all(client: Client, prefix: str, as_json: bool) -> None:
+    """Retry the jobs that have failed by now, once each."""
+    numbers = [number for number, _, _ in _jobs_of(client, prefix, "failed")]
+    count = 0
+    with progress("Retrying") as show:
+        for done, number in enumerate(numbers, 1):
+            count += client.request(msg.ChangeJobRequest, prefix, number, "retry").held
+            show(done / len(numbers))
+    if count or as_json:
+        text = f"{counted(count, 'job')} of {prefix!r} {'is' if count == 1 else 'are'} waiting again"
+        print_result(as_json, {"done": count > 0, "jobs": count}, text)
+    if not count:
+        _hint_at_queues(client, prefix)
+        raise Failure(f"the queue {prefix!r} has no failed job")
 
 
 def _list_jobs(client: Client, prefix: str, state: JobState | None, as_json: bool) -> None:

@@ -730,6 +730,7 @@ def operations_of(
         return (yield prepared, seconds)
 
     node: Any = SimpleNamespace(consensus=SimpleNamespace(clock=clock), clock=clock, **{"machine": None} | attributes)
+    node.time_left = lambda deadline, seconds: deadline - clock()
     node.prefixes = None
     node.stale_reads = None
     node.has_registered = False
@@ -779,8 +780,10 @@ def test_the_size_of_a_removal() -> None:
     nodes accept only a little more (guarantee: Atomic)."""
     operations = operations_of(Options(max_command_bytes=100_000))
     # Each key has 9,999 characters. A command lists it in a condition, `before`, and again in the removal.
-    for prepared, _ in operations.delete_many([f"{number:09999}" for number in range(7)], 5.0):
-        assert prepared.before is not None
+    steps = operations.delete_many([f"{number:09999}" for number in range(7)], 5.0)
+    first, _ = next(steps)
+    second, _ = steps.send((0, 0))
+    for prepared in (first, second):
         assert len(cmd.encode(cmd.Batch(1, 1, 0, [prepared.before, prepared.operation]))) <= 100_000
 
 

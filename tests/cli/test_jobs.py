@@ -53,6 +53,16 @@ def test_jobs_are_listed_retried_and_cancelled(node):
     assert "are a stream, not a queue" in run(node, "jobs", "s/").stderr
 
 
+def test_all_failed_jobs_are_retried_at_once(node):
+    """`--retry all` leaves the other jobs alone, and exits with status 1 if none has failed."""
+    node.queue("q/").get().fail("broken, too")
+    assert stdout_of(node, "jobs", "q/", "--retry", "all") == "2 jobs of 'q/' are waiting again\n"
+    assert node.queue("q/").counts() == (2, 1, 0, 0)
+    again = run(node, "jobs", "q/", "--retry", "all", "--json")
+    assert again.exit_code == 1 and json.loads(again.stdout) == {"done": False, "jobs": 0}
+    assert "nor 'all'" in run(node, "jobs", "q/", "--retry", "every").stderr
+
+
 def test_a_large_value_is_cut_before_it_is_formatted(node, monkeypatch):
     """Formatting all of it would take seconds."""
     for value in ("x" * 100_000, {"rows": list(range(100_000))}):

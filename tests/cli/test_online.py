@@ -191,7 +191,7 @@ def test_deleting_a_star_gets_advice_that_works(nodes: list[Dict]) -> None:
         refused = run(nodes[0], "delete", "--prefix", prefix)
         assert refused.exit_code == 2 and advice in refused.stderr
     nodes[0]["stars/*"] = 1
-    assert run(nodes[0], "delete", "--prefix", "stars/*", "--partial").stdout == "1 key removed\n"
+    assert run(nodes[0], "delete", "--prefix", "stars/*", "--partial").stdout.startswith("1 key removed at")
 
 
 def test_increment(nodes: list[Dict]) -> None:

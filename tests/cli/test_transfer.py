@@ -310,7 +310,7 @@ def test_delete_everything_with_a_prefix(node: Dict) -> None:
     may come from a variable that is not set."""
     node.update({"a/1": 1, "a/2": 2, "b": 3, 1: 4})
     revision = node.status().revision
-    assert stdout_of(node, "delete", "--prefix", "a/") == "2 keys removed\n"
+    assert stdout_of(node, "delete", "--prefix", "a/").startswith("2 keys removed at")
     assert node == {"b": 3, 1: 4} and node.status().revision == revision + 1
     assert json.loads(stdout_of(node, "delete", "--prefix", "a/", "--json")) == {"done": True, "keys": 0}
     for words in (["--prefix", ""], ["b", "--prefix", "b"], ["--prefix", "b", "--prefix", "c"], []):

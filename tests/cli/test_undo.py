@@ -28,6 +28,21 @@ def run(*arguments, **environment):
     return CliRunner(env=environment).invoke(main, [str(each) for each in arguments])
 
 
+def test_delete_prints_the_revisions_that_undo_it(tmp_path):
+    """They are exact while others write. If there was nothing to delete, there is no revision."""
+    with ReplicatedDict(tmp_path, address=(address := free_addresses(1)[0]), options=QUICK) as d:
+        d.sub("users/").update(ada=1, bob=2)
+        others = [d.submit(f"orders/{number}", 1) for number in range(200)]
+        deleted = run("delete", "--prefix", "users/", "--node", address)
+        wait(others)
+        revision = Archive(tmp_path).history("users/ada")[-1].revision
+        assert deleted.stdout == f"2 keys removed at revision {revision}\n"
+        range_to_undo = re.search(r"--at \d+ --until \d+", deleted.stderr)[0].split()
+        assert run("revert", tmp_path, *range_to_undo).stdout.endswith("2 added, 0 changed, 0 deleted, 0 skipped\n")
+        nothing = run("delete", "--prefix", "none/", "--node", address, "--json")
+        assert json.loads(nothing.stdout) == {"done": True, "keys": 0, "revision": None}
+
+
 @pytest.mark.slow
 def test_one_command_undoes_a_wrong_clear(tmp_path):
     """After 30,000 writes and an accidental `clear` of a prefix, `history` shows the revision to go back to, and

@@ -320,7 +320,7 @@ def test_results_that_a_snapshot_has_skipped_are_fetched_again(p: Process) -> No
 
 
 def test_an_operation_before_a_write_is_applied_right_before_it(p: Process) -> None:
-    """An operation passed as `before` is applied just before its write, and the caller gets that operation's result. If
+    """An operation passed as `before` is applied just before its write, and the caller gets both results. If
     the write is queued again in a new session, the operation is still applied only once.
     """
     write = p.count(before=increment("counter"))
@@ -328,7 +328,7 @@ def test_an_operation_before_a_write_is_applied_right_before_it(p: Process) -> N
     p.end_session()
     p.commit(*commands)
     p.settle()
-    assert (outcomes(write), p.content) == ([1], {"counter": 2})
+    assert (outcomes(write), p.content) == ([(encode(1), encode(2))], {"counter": 2})
 
 
 def test_an_operation_before_a_write_delays_no_other_batch(p: Process) -> None:
@@ -687,7 +687,7 @@ def test_a_clone_does_not_separate_a_write_from_the_operation_before_it() -> Non
     p.proposals.era = lambda: "after"
     p.commit(*request)
     p.settle()
-    assert (outcomes(write), p.content) == ([1], {"k": 1, "counter": 2})
+    assert (outcomes(write), p.content) == ([(encode(1), encode(2))], {"k": 1, "counter": 2})
 
 
 # -- callers that stop waiting ----------------------------------------------------------------------------------------
@@ -1127,7 +1127,7 @@ def test_an_operation_before_a_write_waits_for_room_with_it(p: Process) -> None:
     assert p.step() == []
     p.leader.room = inf
     p.settle()
-    assert (outcomes(write), p.content) == ([1], {"counter": 2})
+    assert (outcomes(write), p.content) == ([(encode(1), encode(2))], {"counter": 2})
 
 
 def test_a_node_that_is_out_of_memory_takes_only_small_values(p: Process) -> None:

@@ -148,6 +148,7 @@ def test_broken_text_is_an_unknown_command() -> None:
 
 WHEN_LEFT_OUT = """
     client_messages.DoneAnswer warning=''
+    client_messages.CountAnswer revision=None
     client_messages.FailedAnswer numbers=[]
     client_messages.MembersAnswer delays={}
     client_messages.JoinedAnswer autopilot=None

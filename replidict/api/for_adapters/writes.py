@@ -145,7 +145,8 @@ def set_if_present(d: ReplicatedDict[str, Any], key: str, value: Any, ttl: float
 
     store = _prepare_store_unless(core, marker, key, value, ttl)
     both = Prepared(store.operation, mark.size + store.size, before=mark.operation)
-    result_of_mark = core.run(Waiter.write, both, core.seconds(timeout))
+    results: Any = core.run(Waiter.write, both, core.seconds(timeout))
+    result_of_mark, _ = results
     if isinstance(result_of_mark, str):  # a refusal, which means that the key was absent
         d.delete(key, timeout=timeout)
     return isinstance(result_of_mark, list)  # a conflict, which lists the key
