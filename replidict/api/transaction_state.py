@@ -278,6 +278,8 @@ class TransactionState:
         """Keeps track of the mutable values that the body has read, or is None."""
         self.edited: set[Hashable] = set()
         """The keys that are in the block of an `edit`, or in the function of a `transform`."""
+        self.missing_deletes: dict[Hashable, cmd.Delete] = {}
+        """The deletes of keys that were absent. They need no commit, but join one, for the checks of an undo."""
         self.jobs: list[cmd.FinishJob] = []
         """The jobs that the commit removes from their queues."""
         self.entries: list[cmd.Append | cmd.PutJob] = []
@@ -445,7 +447,8 @@ class TransactionState:
             # A key that was read as part of a listing has no check of its own yet.
             checks_of_expiries = [(key, revision) for (key, _, _), revision in expiries.items()]
             commit.checks = [*dict.fromkeys(commit.checks + checks_of_expiries)]
-        commit.writes = [*self.jobs, *(operation for own in self.writes.values() for operation in own.operations)]
+        commit.writes = [*self.jobs, *(each for key, each in self.missing_deletes.items() if key not in self.writes)]
+        commit.writes += [operation for own in self.writes.values() for operation in own.operations]
         commit.writes += [*self.cancels, *map(cmd.Enqueue, self._uncancelled_entries())]
         for own in self.writes.values():
             if isinstance(own, Increments):

@@ -3,11 +3,12 @@ leaves no trace. An undo needs it, or it would bring back a key that somebody ha
 
 Rules:
 
-1. The changes come from a watch if the node still has them in memory. Otherwise archives are read, until a watch can
-   take over. An archive that lags is waited for.
+1. The changes come from archives, and those after their end from a watch. An archive that lags is waited for.
 2. If changes from before the undo are missing, that is a gap. The changes after it still count.
 3. If changes during the undo are lost, a warning says so.
 4. An expiry is no change: it is the effect of the write that has set the ttl.
+5. Deleting a key that is absent is no change either, so only an archive's log shows it. It may be a revocation, or a
+   repetition of the mistake.
 """
 
 from collections.abc import Callable, Hashable, Set
@@ -16,7 +17,11 @@ from typing import Protocol
 
 from replidict.calls.answers import ask_query
 from replidict.errors import HistoryLost, ReadTimeout
+from replidict.fsm import commands as cmd
 from replidict.fsm.outcomes import KeyChange
+from replidict.fsm.queues import JobRecord, key_of
+from replidict.fsm.values.equality import canonical_key
+from replidict.local_copy.calls import NOTHING
 from replidict.local_copy.waiting import ANSWER_TIME, Steps, Waiter
 from replidict.local_copy.watch_history import Interest, place_of
 from replidict.messages.queries import NOTHING_BUT_ORDER
@@ -40,12 +45,53 @@ class Archives(Protocol):
 
     is_lagging: bool
 
-    def read(self, last: int, present: int) -> int:
+    def read(self, present: int) -> int:
         """Report changes, and return the revision up to which none is missing."""
 
 
-type OpenArchives = Callable[[Set[Hashable], Callable[[KeyChange], None]], Archives]
-"""Is called with the keys in question, and with the function to which their changes are reported."""
+type OpenArchives = Callable[
+    [Set[Hashable], Callable[[KeyChange], None], Callable[[cmd.Operation, int], None]], Archives
+]
+"""Is called with the keys in question, and with the functions to which changes and operations are reported."""
+
+
+class Deletions:
+    """What some operations were meant to delete, whether or not it existed."""
+
+    def __init__(self, keys: Set[Hashable]) -> None:
+        """`keys` are the canonical keys in question."""
+        self._wanted = keys
+        self._keys: set[Hashable] = set()
+        self._prefixes: dict[int, set[str]] = {}  # by length
+        self._job_names: set[tuple[str, str | None]] = set()  # each with the prefix of its queue
+        self._has_cleared = False
+
+    def add(self, operation: cmd.Operation) -> None:
+        """Record what an operation deletes."""
+        for part in cmd.parts_of(operation):
+            match part:
+                case cmd.Remove() if part.last or part == NOTHING.operation:
+                    pass  # it means no particular key
+                case cmd.Delete(key) | cmd.Remove(key) | cmd.Take(key) if key is not None:
+                    self._add_key(canonical_key(key))
+                case cmd.CancelJob(prefix, number) | cmd.RemoveJob(prefix, int(number)):
+                    self._add_key(key_of(prefix, number))
+                case cmd.RemoveJob(prefix, str(name)):
+                    self._job_names.add((prefix, name))
+                case cmd.DeletePrefix(prefix) | cmd.DestroyEntries(prefix):
+                    self._prefixes.setdefault(len(prefix), set()).add(prefix)
+                case cmd.Clear():
+                    self._has_cleared = True
+
+    def _add_key(self, key: Hashable) -> None:
+        if key in self._wanted:
+            self._keys.add(key)
+
+    def include(self, key: Hashable, job: JobRecord | None) -> bool:
+        """Whether a canonical key, with its job if it had one, would have been deleted."""
+        if self._has_cleared or key in self._keys or (job is not None and (job.prefix, job.unique) in self._job_names):
+            return True
+        return type(key) is str and any(key[:length] in prefixes for length, prefixes in self._prefixes.items())
 
 
 class Rewrites:
@@ -60,24 +106,23 @@ class Rewrites:
         """The canonical keys to follow."""
         self.written: dict[Hashable, int] = {}
         """The keys that were written or deleted, each with the revision of its first known change."""
+        self.deletions = Deletions(self.keys)
+        """The deletes that the archives have, including those that have found nothing."""
 
     def read_up_to(self, waiter: Waiter, revision: int, seconds: float) -> Steps[int | None]:
-        """Record the changes up to a revision that the dict has reached, from the node's memory or else from archives.
+        """Record the changes up to a revision that the dict has reached, from archives or else from the node's memory.
         If some are in neither, return the revision after which that gap begins."""
-        archives = self._open_archives(self.keys, self._record_change)
-        deadline = None
-        while self._position < revision and (lost := (yield from self._read_from_node(waiter, seconds))):
-            known = archives.read(min(lost.oldest, revision), revision)
-            deadline = deadline or waiter.copy.clock() + ARCHIVE_WAIT
-            if known > self._position:
-                self._position = known
-            elif archives.is_lagging and waiter.copy.clock() < deadline:
-                yield from _pause(waiter, ARCHIVE_POLL)
-            else:
-                gap = self._position
-                yield from self._read_after_gap(waiter, revision, seconds)
-                return gap
-        return None
+        archives = self._open_archives(self.keys, self._record_change, self._record_operation)
+        self._position = archives.read(revision)
+        deadline = waiter.copy.clock() + ARCHIVE_WAIT
+        while self._position < revision and archives.is_lagging and waiter.copy.clock() < deadline:
+            yield from _pause(waiter, ARCHIVE_POLL)
+            self._position = archives.read(revision)
+        if self._position >= revision or not (yield from self._read_from_node(waiter, seconds)):
+            return None
+        gap = self._position
+        yield from self._read_after_gap(waiter, revision, seconds)
+        return gap if gap < revision else None
 
     def _read_after_gap(self, waiter: Waiter, revision: int, seconds: float) -> Steps[None]:
         """Skip the changes that the node has dropped, and record the later ones up to `revision`. A busy node keeps
@@ -100,6 +145,10 @@ class Rewrites:
     def _record_change(self, change: KeyChange) -> None:
         if change.revision > self._after and change.kind != "expire" and (key := place_of(change)) in self.keys:
             self.written[key] = min(change.revision, self.written.get(key, change.revision))
+
+    def _record_operation(self, operation: cmd.Operation, revision_before: int) -> None:
+        if revision_before >= self._after:
+            self.deletions.add(operation)
 
     def _read_from_node(self, waiter: Waiter, seconds: float) -> Steps[HistoryLost | None]:
         """Read the changes up to the present from the node's memory. Returns the error if it no longer has them all."""

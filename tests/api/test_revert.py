@@ -3,12 +3,14 @@
 import asyncio
 import datetime as dt
 import json
+import shutil
 import sys
 import threading
 import time
 import tracemalloc
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -19,6 +21,7 @@ from replidict.api.scheduling.records import ScheduleRecord, encode_record, reco
 from replidict.calls import quotas
 from replidict.calls.revert import Reverting, ask_query
 from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.local_copy.dict_copy import DictCopy
 from replidict.options import NO_NETWORK
 from replidict.storage.archive import restoring, value_file
 from tests.support.clusters import QUICK, alone, standing_still
@@ -233,6 +236,39 @@ def test_a_job_does_not_inherit_the_state_of_another(d, now):
     jobs.get().fail("broken")
     assert d.revert(past) == (0, 1, 0)
     assert [(job.value, job.state, job.priority) for job in jobs.scan()] == [("old", "waiting", 1)]
+
+
+@pytest.mark.parametrize("is_undo", [False, True])
+def test_a_running_job_gets_only_its_deadline_back(d, now, is_undo):
+    """Its worker keeps it, so it doesn't run twice."""
+    jobs = d.queue("jobs/")
+    key = f"jobs/{jobs.put('welcome'):016}"
+    past = now()
+    job = jobs.get()
+    d.expire(key, 600)
+    assert d.revert(past, until=now() if is_undo else None) == (0, 1, 0) and d.ttl(key) is None
+    assert [(each.state, each.attempts) for each in jobs.scan()] == [("running", 1)]
+    job.done()
+    assert not d
+
+
+def test_a_time_after_the_end_of_a_lagging_archive_is_refused(now, tmp_path, monkeypatch):
+    """The revert would delete writes from before that time. If the archive has grown since it was read, and shows that
+    there are none, the state is good."""
+    moment = dt.datetime.now(dt.UTC) - dt.timedelta(seconds=10)
+    wall_clock = Mock(return_value=moment.timestamp() - 5)
+    monkeypatch.setattr(DictCopy, "wall_clock", wall_clock)
+    with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+        d["old"] = 1
+        with standing_still(d):
+            lagging = Archive(shutil.copytree(tmp_path / "d", tmp_path / "copy"))
+        d["not uploaded"] = 1
+        complete = now(moment)
+        wall_clock.return_value += 10
+        d["mistake"] = 1
+        with pytest.raises(ValueError, match=r"ends at revision 1, .* archive\.at\(1\) to go back that far"):
+            d.revert(lagging.at(moment))
+        assert d.revert(complete) == (0, 0, 1) and d == {"old": 1, "not uploaded": 1}
 
 
 def test_a_cancelled_revert_stops(d, now, monkeypatch):

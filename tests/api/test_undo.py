@@ -15,8 +15,13 @@ import pytest
 from replidict import Archive, ReplicatedDict
 from replidict.api.archive import reverting
 from replidict.api.internals import core_of
-from replidict.fsm.values.codec import decode_key
+from replidict.calls.answers import ask_query
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import decode_key, encode_key
+from replidict.local_copy.calls import Prepared
+from replidict.local_copy.waiting import Waiter
 from replidict.runtime.progress import no_progress
+from replidict.storage.archive.node_files import automatic_name
 from replidict.storage.recovery import survivors
 from tests.support import tiers
 from tests.support.clusters import MAIN_KINDS, QUICK, alone, free_addresses, standing_still, wait_until
@@ -351,12 +356,152 @@ def test_a_key_whose_ttl_was_removed_is_deleted_after_its_deadline(d, now, let_t
     wait_until(lambda: "leaves out 'renewed'" in caplog.text, "the warning is logged")
 
 
-def test_a_key_that_is_deleted_while_it_is_absent_comes_back(d, now):
-    """Such a delete changes nothing, so no history has it. The manual warns of that."""
+def beside_a_write(call):
+    """Return a function that makes a call with `t`, in a transaction that also writes another key."""
+
+    def run(d):
+        with d.transaction() as t:
+            call(t)
+            t["audit"] = 1
+
+    return run
+
+
+REVOCATIONS = {
+    "delete": lambda d: d.delete("keys/leaked"),
+    "delete at a revision": lambda d: d.delete("keys/leaked", revision=1),
+    "pop": lambda d: d.pop("keys/leaked", None),
+    "typed pop": lambda d: d.sub("keys/", type=int).pop("leaked", None),
+    "delete_many": lambda d: d.delete_many(["keys/leaked", "unknown"]),
+    "clear": lambda d: d.sub("keys/le", partial=True).clear(),
+    "t.delete": beside_a_write(lambda t: t.delete("keys/leaked")),
+    "t.pop": beside_a_write(lambda t: t.sub("keys/").pop("leaked", None)),
+    "t.delete_many": beside_a_write(lambda t: t.delete_many(["keys/leaked"])),
+}
+
+
+@pytest.mark.parametrize("revocation", REVOCATIONS.values(), ids=REVOCATIONS)
+def test_a_key_that_was_deleted_while_missing_comes_back_only_on_request(d, now, revocation):
+    """The delete may be a revocation, or a second run of the mistake. One from before the mistake's end is neither."""
+    keys = d.sub("keys/")
+    keys.update(good=1, leaked=1)
+    keys.delete("good")
+    keys.delete("good")
+    keys.clear()
+    past, until = now(1), now(3)
+    revocation(d)
+    with pytest.raises(ValueError, match=r"^1 key was deleted again while missing.*: 'keys/leaked'\. .*skip_changed"):
+        keys.revert(past, until=until)
+    assert not keys and keys.revert(past, until=until, skip_changed=True) == (2, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("cancel", "count"),
+    [
+        (lambda d: d.queue("jobs/").cancel(1), "1 key was"),
+        (lambda d: d.queue("jobs/").cancel("ann"), "1 key was"),
+        (lambda d: d.transact(lambda t: d.queue("jobs/").cancel(1, t)), "1 key was"),
+        (lambda d: d.queue("jobs/").destroy(), "2 keys were"),
+        (lambda d: d.clear(), "2 keys were"),
+    ],
+    ids=["number", "name", "transaction", "destroy", "clear"],
+)
+def test_a_job_that_was_cancelled_while_missing_refuses_the_undo(d, now, cancel, count):
+    """Otherwise it would come back, and run."""
+    d.queue("jobs/").put("remind", unique="ann")
+    d.queue("jobs/").put("remind", unique="bob")
+    d.clear()
+    cancel(d)
+    with pytest.raises(ValueError, match=rf"^{count} deleted again while missing.*: 'jobs/0+1'"):
+        d.revert(now(2), until=now(3))
+
+
+def test_a_delete_of_a_missing_key_is_found_before_a_snapshot_of_the_same_revision(d, now, tmp_path):
+    """That delete makes no revision, so the replay must begin earlier."""
+    d["leaked"] = 1
+    d.clear()
+    d.delete("leaked")
+    (tmp_path / "d/snapshots").mkdir(exist_ok=True)
+    d.backup(tmp_path / "d/snapshots" / automatic_name(2, time.time(), extra=False))
+    with pytest.raises(ValueError, match="deleted again while missing"):
+        d.revert(now(1), until=now(2))
+
+
+def test_a_delete_that_was_refused_is_no_revocation(d, now):
+    """Its transaction has had a conflict."""
     d["k"] = 1
     d.clear()
-    d.delete("k")
+    key = encode_key("k")
+    assert core_of(d).run(Waiter.write, Prepared(cmd.Transact([(key, 1)], [cmd.Delete(key)]), 1), 60) == [key]
     assert d.revert(now(1), until=now(2)) == (1, 0, 0)
+
+
+TIED_WRITES = {
+    "set": (lambda d, t: t.set("till", 60), "'till'"),
+    "increment": (lambda d, t: t.increment("till", -40, returning=False), "'till'"),
+    "delete": (lambda d, t: t.delete("till"), "'till'"),
+    "put": (lambda d, t: d.queue("mail/").put("refunded", t), "'mail/0+2'"),
+    "cancel": (lambda d, t: d.queue("mail/").cancel("reminder", t), "'mail/0+1'"),
+}
+
+
+@pytest.mark.parametrize(("write", "outside"), TIED_WRITES.values(), ids=TIED_WRITES)
+def test_an_undo_in_a_sub_dict_splits_a_transaction_only_on_request(d, now, write, outside):
+    """The refusal names the keys on both sides. Once the inside is undone, a repetition has nothing to refuse."""
+    accounts = d.sub("accounts/")
+    d.queue("mail/").put("pay", unique="reminder")
+    d.update({"accounts/ann": 100, "till": 100})
+    with d.transaction() as t:
+        t["accounts/ann"] += 40
+        write(d, t)
+    d["later"] = 1
+    past, until = now(2), now(3)
+    with pytest.raises(ValueError, match=rf"^Transactions changed 'accounts/ann' together with 1 key .*: {outside}\. "):
+        accounts.revert(past, until=until)
+    assert accounts["ann"] == 140 and sum(d.revert(past, until=until, dry_run=True)) == 2
+    assert accounts.revert(past, until=until, skip_changed=True) == (0, 1, 0)
+    assert accounts.revert(past, until=until) == (0, 0, 0)
+
+
+def test_transactions_that_an_undo_does_not_split_refuse_nothing(d, now):
+    """They are before or after its range, lie on one side of the prefix, or only read the other side."""
+    d.transact(lambda t: t.update({"users/ada": 1, "users/bob": 1, "count": 2}))
+    d.transact(lambda t: t.update({"users/ada": t["count"], "users/bob": 2}))
+    d.transact(lambda t: t.update({"orders/1": t["users/bob"], "count": 3}))
+    d.transact(lambda t: t.update({"users/eve": 1, "count": 4}))
+    assert d.sub("users/").revert(now(1), until=now(3)) == (0, 2, 0)
+
+
+def test_one_refusal_lists_all_its_reasons(d, now):
+    """So one more run is enough."""
+    users = d.sub("users/")
+    users.update(ada=1, bob=1, eve=1)
+    with d.transaction() as t:
+        t.sub("users/").clear()
+        t["count"] = 0
+    users["ada"] = 2
+    users.delete("bob")
+    with pytest.raises(ValueError, match=r"again since .*'users/ada'.* while missing.*'users/bob'.* outside .*'count'"):
+        users.revert(now(1), until=now(2))
+    assert users.revert(now(1), until=now(2), skip_changed=True) == (2, 0, 0)
+
+
+def test_an_undo_fetches_large_batches_unless_the_values_may_have_grown(d, now, monkeypatch):
+    """Keys that are as in the later state take two queries per thousand. Of the others, only a few are in memory."""
+    d.update({f"k{number}": 0 for number in range(2500)})
+    d.clear()
+    answers = []
+
+    def recording(*arguments, **how):
+        answers.append((yield from ask_query(*arguments, **how)))
+        return answers[-1]
+
+    monkeypatch.setattr("replidict.calls.revert.ask_query", recording)
+    past, until = now(1), now(2)
+    assert d.revert(past, until=until, dry_run=True) == (2500, 0, 0) and len(answers) == 7
+    d.update({f"k{number}": "larger" for number in range(200)})
+    assert d.revert(past, until=until, dry_run=True, skip_changed=True).skipped == 200
+    assert max(len(answer.rows) for answer in answers) <= 32
 
 
 def test_two_undos_at_once_both_succeed(d, now):
