@@ -6,7 +6,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor, as_completed
+from concurrent.futures import Future, ThreadPoolExecutor, as_completed, wait
 from contextlib import closing
 from multiprocessing import get_context
 from pathlib import Path
@@ -210,21 +210,24 @@ def test_a_loop_over_results_may_end_at_the_first_failure(tmp_path: Path) -> Non
 
 
 def test_a_loop_over_as_completed_may_end_at_any_failure(tmp_path: Path) -> None:
-    """`as_completed` may yield the last failure first. `close` doesn't raise for the earlier ones then."""
+    """`as_completed` yields the failures in any order. `close` doesn't raise for those that the loop leaves out."""
     with ReplicatedDict[Any, Any](tmp_path, options=QUICK) as d:
-        futures = [submit_too_much(d) for _ in range(5)]
-        assert next(as_completed(futures[-1:])).exception()
-        futures.clear()
+        for _ in range(5):
+            futures = [submit_too_much(d) for _ in range(5)]
+            wait(futures)
+            assert next(as_completed(futures)).exception()
+            futures.clear()
 
 
-@pytest.mark.parametrize("unheard", ["earlier", "later", "other thread"])
+@pytest.mark.parametrize("unheard", ["earlier", "earlier and dropped", "later", "other thread"])
 def test_a_handled_failure_covers_only_the_rest_of_its_batch(tmp_path: Path, unheard: str) -> None:
-    """`close` still raises for an earlier future that wasn't kept, for a later write, or for another thread's."""
+    """`close` still raises for a write from before it, from after it was handled, or from another thread."""
     d = ReplicatedDict[Any, Any](tmp_path, options=QUICK)
-    futures = []
-    if unheard == "earlier":
-        submit_too_much(d)
+    futures = [submit_too_much(d)] if unheard.startswith("earlier") else []
+    if unheard == "earlier and dropped":
+        futures.clear()
     handled = submit_too_much(d)
+    wait([handled])
     if unheard == "other thread":
         with ThreadPoolExecutor(1) as thread:
             futures.append(thread.submit(submit_too_much, d).result())
