@@ -4,6 +4,7 @@ import pickle
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import partial
 from random import Random
 from typing import Annotated
 
@@ -238,13 +239,39 @@ def test_expire_keeps_a_lease_or_refuses(d):
     assert d == {"detached": 1}
 
 
-def test_expire_does_not_hide_a_lost_change(d):
+def add_a_note(t):
+    with t.edit("order") as order:
+        order["note"] = "window"
+
+
+@pytest.mark.parametrize("changes_first", [True, False])
+@pytest.mark.parametrize("write", [add_a_note, lambda t: t.transform("order", dict), lambda t: t.expire("order", 60)])
+def test_a_write_that_builds_on_the_stored_value_hides_no_lost_change(d, write, changes_first):
     """It writes the key, but not the copy that the body has changed."""
     d["order"] = {"paid": False}
     with pytest.raises(LostChangeWarning), d.transaction() as t:
         order = t["order"]
+        order["paid"] = changes_first
+        write(t)
         order["paid"] = True
-        t.expire("order", 60)
+
+
+@pytest.mark.parametrize(
+    "store",
+    [
+        lambda copy, stored: copy,
+        lambda copy, stored: {**stored, "seats": copy["seats"], "note": "window"},
+        lambda copy, stored: {"seats": [*copy["seats"]]},
+    ],
+)
+def test_an_edit_may_store_a_changed_copy(d, store):
+    """It may store the copy, the changed part, or an equal value. A copy that is only outdated is no error either."""
+    d["order"] = {"seats": []}
+    with d.transaction() as t:
+        before, order = t["order"], t["order"]
+        order["seats"].append("7A")
+        t.transform("order", partial(store, order))
+    assert before["seats"] == [] and d["order"]["seats"] == ["7A"]
 
 
 @in_a_loop
