@@ -1,11 +1,12 @@
 """Counters that many writers share stay exact through a failover."""
 
 from functools import partial
-from itertools import count
+from itertools import count, takewhile
 from threading import Event
 
 import pytest
 
+from replidict import ClosedError, OutcomeUnknown
 from replidict.testing import Cluster, simulate
 from tests.support.clusters import wait_until
 from tests.support.concurrency import in_threads
@@ -13,9 +14,11 @@ from tests.support.concurrency import in_threads
 pytestmark = pytest.mark.slow
 
 
-def test_eight_writers_count_exactly_through_a_kill_of_the_leader():
-    """Each confirmed call counts once. With `returning=False`, no transaction needs a second attempt."""
+def test_eight_writers_on_three_nodes_count_exactly_through_a_kill_of_the_leader():
+    """Each confirmed call counts once, and one that the kill interrupts at most once. With `returning=False`, no
+    transaction needs a second attempt."""
     confirmed = []
+    interrupted = []
     done = Event()
 
     def order(t, key):
@@ -23,29 +26,35 @@ def test_eight_writers_count_exactly_through_a_kill_of_the_leader():
         t.increment("sold", returning=False)
 
     def write(d, writer):
-        for number in count():
-            if done.is_set():
-                return
-            d.transact(order, f"orders/{writer}/{number}", attempts=1, timeout=60)
-            d.transform("transformed", lambda n: n + 1, default=0, timeout=60)
-            confirmed.append(writer)
+        try:
+            for number in takewhile(lambda _: not done.is_set(), count()):
+                d.transact(order, f"orders/{writer}/{number}", attempts=1, timeout=60)
+                d.transform(
+                    "counts", lambda counts: counts | {writer: counts.get(writer, 0) + 1}, default={}, timeout=60
+                )
+                confirmed.append(writer)
+        except ClosedError, OutcomeUnknown:
+            interrupted.append(writer)
 
     def kill_the_leader():
         try:
-            wait_until(lambda: len(confirmed) >= 20, "the writers have begun")
+            wait_until(lambda: len(confirmed) >= 20 and len(set(confirmed)) == 8, "each writer has begun")
             cluster.kill(leader)
             before = len(confirmed)
-            wait_until(lambda: len(set(confirmed[before + 8 :])) == 8, "each writer has gone on")
+            wait_until(lambda: set(confirmed[before + 8 :]) >= survivors, "the writers of the other nodes have gone on")
         finally:
             done.set()
 
     with Cluster(3) as cluster:
         leader = cluster.leader()
-        survivors = [d for node, d in enumerate(cluster) if node != leader]
-        in_threads(kill_the_leader, *(partial(write, survivors[writer % 2], writer) for writer in range(8)))
-        d = survivors[0]
+        survivors = {writer for writer in range(8) if writer % 3 != leader}
+        in_threads(kill_the_leader, *(partial(write, cluster[writer % 3], writer) for writer in range(8)))
+        d = cluster[cluster.leader()]
         d.barrier()
-        assert d["sold"] == d["transformed"] == len(d.sub("orders/")) == len(confirmed)
+        assert d["sold"] == len(d.sub("orders/")) and survivors.isdisjoint(interrupted)
+        for writer in range(8):
+            least = confirmed.count(writer)
+            assert least <= d["counts"][writer] <= len(d.sub(f"orders/{writer}/")) <= least + (writer in interrupted)
 
 
 def test_counters_are_exact_in_a_simulation():
