@@ -1,7 +1,8 @@
 """A transaction has the calls of the dict, with the same results: `edit`, `add`, `expire` and so on."""
 
 import pickle
-from contextlib import suppress
+import re
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
@@ -118,6 +119,32 @@ def test_repeated_edits_send_the_value_once(d):
             with t.edit("list") as items:
                 items.append(number)
     assert d["list"][1:] == [*range(20)]
+
+
+def withdraw(account):
+    (account if isinstance(account, dict) else vars(account))["balance"] -= 10
+
+
+@pytest.mark.parametrize("begins_on", [None, "b/", "a/"])
+@pytest.mark.parametrize("options", [{}, {"type": Account}, {"type": Account, "keep_unknown": True}])
+def test_the_advice_for_a_changed_copy_ends_in_a_correct_program(d, options, begins_on):
+    """Both pieces of code in the error keep the ttl and the unknown fields. If `set` would drop a field, it is refused,
+    and that error leads to `edit`."""
+    accounts = d.sub("b/", **options)
+    start = {None: d, "b/": accounts, "a/": d.sub("a/")}[begins_on]
+    d.set("b/ann", {"balance": 50, "note": "new"}, ttl=60)
+    with pytest.raises(LostChangeWarning) as caught:
+        start.transact(lambda t: withdraw(t.sub(accounts)["ann"]))
+    edit, store = re.findall("`(.*?)`", str(caught.value))
+
+    def follow(code):
+        start.transact(lambda t: exec(code, globals(), {"t": t, "d": d, "accounts": accounts}))
+
+    follow(f"{edit} withdraw(value)")
+    drops_a_field = options == {"type": Account}
+    with pytest.raises(EncodingError, match=r"edit\(\)") if drops_a_field else nullcontext():
+        follow(f"value = t.sub(accounts)['ann']; withdraw(value); {store}")
+    assert d["b/ann"] == {"balance": 40 if drops_a_field else 30, "note": "new"} and d.ttl("b/ann") > 0
 
 
 # -- the same results as on the dict -----------------------------------------------------------------------------------
