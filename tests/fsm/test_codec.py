@@ -6,6 +6,7 @@ import datetime as dt
 import math
 import random
 import struct
+import timeit
 import tracemalloc
 import zoneinfo
 from collections import OrderedDict, namedtuple
@@ -15,6 +16,7 @@ from enum import IntEnum
 from importlib import import_module
 from itertools import product
 from pathlib import Path
+from time import thread_time
 from typing import Any
 from unittest import mock
 from uuid import UUID, SafeUUID
@@ -581,3 +583,13 @@ def test_frozendicts_are_counted_without_decoding(value: Any, count: int) -> Non
     data = encode(value)
     assert count_frozendicts(data) == count and count_frozendicts(LABEL + b"\0" + data) == 0
     assert all(count_frozendicts(data[:end]) <= count for end in range(100))
+
+
+def test_a_large_text_is_searched_for_frozendicts_quickly() -> None:
+    """Every typed write pays for that search, and below level 9 every other write does, too."""
+    data = encode("a text " * 100_000)
+
+    def seconds(call: Callable[[bytes], object]) -> float:
+        return min(timeit.repeat(lambda: call(data), timer=thread_time, number=3, repeat=3))
+
+    assert seconds(count_frozendicts) <= 3 * seconds(bytes.swapcase)
