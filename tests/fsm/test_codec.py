@@ -585,11 +585,22 @@ def test_frozendicts_are_counted_without_decoding(value: Any, count: int) -> Non
     assert all(count_frozendicts(data[:end]) <= count for end in range(100))
 
 
-def test_a_large_text_is_searched_for_frozendicts_quickly() -> None:
-    """Every typed write pays for that search, and below level 9 every other write does, too."""
-    data = encode("a text " * 100_000)
+@pytest.mark.parametrize(
+    ("value", "factor"), [("a text " * 100_000, 3), ([0xD40E90] + [0.5] * 50_000, 12)], ids=["text", "numbers"]
+)
+def test_a_large_value_is_searched_for_frozendicts_quickly(value: Any, factor: int) -> None:
+    """Every typed write pays for that search, and below level 9 every other write does, too. Among many numbers, some
+    look like a frozendict."""
+    data = encode(value)
 
     def seconds(call: Callable[[bytes], object]) -> float:
         return min(timeit.repeat(lambda: call(data), timer=thread_time, number=3, repeat=3))
 
-    assert seconds(count_frozendicts) <= 3 * seconds(bytes.swapcase)
+    assert seconds(count_frozendicts) <= factor * seconds(bytes.swapcase)
+
+
+@given(values)
+def test_a_frozendict_is_found_after_any_value(value: Any) -> None:
+    """The search skips exactly the bytes of each part."""
+    count = count_frozendicts(encode(value))
+    assert count_frozendicts(encode([value, frozendict(), encode(frozendict())])) == count + 1
