@@ -78,6 +78,15 @@ def test_the_values_of_a_frozendict_can_be_edited(d):
     assert exactly_equal(d[KEY], frozendict(tags=["new"]))
 
 
+def test_the_holder_of_a_token_can_use_it(tmp_path):
+    """The node, which checks that holder's bytes, accepts it as a key and in a value."""
+    with ReplicatedDict(tmp_path, address=free_addresses(1)[0], secret=SECRET, timeout=60.0) as node:
+        token = node.create_token("app", write="")
+        with ReplicatedDict.connect(node.status().address, token=token, copy=False, timeout=60.0) as d:
+            d[KEY] = VALUE
+            assert exactly_equal([d[KEY], node[KEY]], [VALUE, VALUE])
+
+
 def test_it_works_in_a_simulation():
     """The simulated nodes have the level, too."""
 
