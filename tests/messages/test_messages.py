@@ -151,7 +151,7 @@ WHEN_LEFT_OUT = """
     client_messages.CountAnswer revision=None
     client_messages.FailedAnswer numbers=[]
     client_messages.MembersAnswer delays={}
-    client_messages.JoinedAnswer autopilot=None
+    client_messages.JoinedAnswer autopilot=None awaits_voters=False
     client_messages.RepairVerdict why='' leader=None voter=False used_bytes=0 members=None
     client_messages.EventsAnswer warning=''
     client_messages.JobDetails state='waiting' priority=0 delay=0.0 attempts=0 unique=None error=None
@@ -185,10 +185,10 @@ WHEN_LEFT_OUT = """
     copy_messages.Pong leader_age=inf
     copy_messages.Granted generation=0
     discovery_messages.Founding is_fixed=False
-    discovery_messages.Promises given=[] proposed=0 joining=''
+    discovery_messages.Promises given=[] proposed=0 joining='' expected_by=''
     discovery_messages.NodeReport known=[] lookup_error='' voter=True voter_count=0
-        promises=Promises(given=[], proposed=0, joining='') withdrawn=0 zone='' leader_priority=1 peers=[]
-        may_agree=True
+        promises=Promises(given=[], proposed=0, joining='', expected_by='') withdrawn=0 zone='' leader_priority=1
+        peers=[] may_agree=True unreached=[]
     effects.Row deadline=None lease=None job=None wall_ms=0 own_deadline=None
     effects.WatchEvent previous_revision=0 watch=0
     effects.Watching oldest=None
