@@ -21,7 +21,7 @@ from replidict.http.problems import Problem
 from replidict.http.server import HttpServer, _Signals, check_protected, listening
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.security.tokens import new_token
-from tests.support.clusters import Dict, free_addresses, open_member, wait_until
+from tests.support.clusters import Dict, free_addresses, in_an_outage, open_member, wait_until
 from tests.support.http import OPTIONS, Client, app_of, client_of, clients, path_of, request, serving
 from tests.support.http import port as port
 from tests.support.platforms import has_ipv6
@@ -463,7 +463,7 @@ def test_requests_that_wait_for_a_majority(monkeypatch: pytest.MonkeyPatch, tmp_
     others = [put("/kv/k?timeout=60", b"v", length=2), GET.replace(b"/k ", b"/k?consistency=linearizable&timeout=60 ")]
     sent = writes + others
     # Only one of the two members runs, so there is no majority.
-    with open_member(tmp_path, free_addresses(2), 0) as d, serving(d) as (port, served), clients(port, sent) as asking:
+    with in_an_outage(tmp_path, "own", 10) as d, serving(d) as (port, served), clients(port, sent) as asking:
         figure = f"requests_under_way {len(sent) + 1}.0".encode()  # the request for the metrics counts, too
         wait_until(lambda: figure in request(port, "GET", "/metrics")[1], "all are in progress")
         assert [request(port, "GET", path)[0] for path in ("/healthz", "/readyz", "/kv/k")] == [200, 503, 404]

@@ -340,6 +340,8 @@ def test_without_a_current_node_an_old_copy_is_shown_with_a_warning(monkeypatch)
     monkeypatch.setattr(LogThrottle, "log", lambda self, key, now, text, *_, **__: lines.append(text))
     with started() as (cluster, listeners):
         first, *others = cluster.machines.values()
+        write = put(first, 1)
+        until(cluster, lambda: write.answered, "the dict has a key")
         connected(listeners, first.address, "early")
         assert not any("up to date" in line for line in lines)
         for other in others:

@@ -112,7 +112,9 @@ def test_a_waiting_node_says_for_whom_and_acts_like_one_without_a_leader(start, 
     d = nodes[0]
     wait_until(lambda: d.status().waiting_for.startswith(f"an answer from {absent} (Connection refused"), "it asks")
     wait_until(lambda: f"is waiting for an answer from {absent}" in caplog.text, "it is logged")
-    assert (dict(d), d.members(), d.status().leader, d.wait_ready(0.05)) == ({}, (), None, False)
+    assert (d.members(), d.status().leader, d.wait_ready(0.05)) == ((), None, False)
+    with pytest.raises(ReadTimeout, match=absent):
+        d.get("key", timeout=0)
     with pytest.raises(NotCommitted, match=f"not a member yet.*{absent}.*no cluster is created$"):
         d.set("refused", 1, ttl=5, timeout=0.5)
     with pytest.raises(ReadTimeout, match=absent):
