@@ -94,7 +94,7 @@ def broker_of(system: str, root: Path) -> Iterator[Broker]:
         with cluster(root, "replidict", NODES[system], secret=secret, **own) as nodes:
             leader = nodes.leader().client.call("status")["leader"]
             with ReplicatedDict[str, Any].connect(leader, secret=secret, copy=False) as d:
-                url = f"replidict://?connect={','.join(each.address for each in d.members())}&secret={secret}"
+                url = f"replidict://secret:{secret}@/?connect={','.join(each.address for each in d.members())}"
 
                 def entries() -> int:
                     d.barrier()

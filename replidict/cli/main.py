@@ -4,6 +4,7 @@ import gc
 import os
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import cache
 from importlib import import_module
 from typing import Any, override
@@ -13,7 +14,8 @@ from click.core import ParameterSource
 
 from replidict.cli.options import words_without_values
 from replidict.cli.output import errors_as_messages, prepare_streams, require_stdout
-from replidict.text import noun_for
+from replidict.runtime.error_reports import masked
+from replidict.text import brief, noun_for
 
 _NEVER_OVERRIDDEN = {"--archive", "--cancel", "--fence", "--key", "--prefix", "--retry", "--table"}
 """The options whose values a user may expect to add up, so that using only the last would do a part of the work. The
@@ -105,6 +107,23 @@ def _refuse_extra_arguments(ctx: click.Context, extra_arguments: list[str], word
     ctx.fail(message)
 
 
+@contextmanager
+def _hiding_credentials_in(words: list[str]) -> Iterator[None]:
+    """A context manager that hides the credentials of any URL among `words` in an error. Many errors repeat an
+    argument, and a URL may have been given in the wrong place."""
+    try:
+        yield
+    except click.ClickException as error:
+        message = error.message
+        for word in words:
+            url = word.partition("=")[2] if word.startswith("--") else word
+            message = message.replace(brief(url), brief(masked(url)))
+            message = masked(message, url)
+            message = masked(message, os.path.normpath(url))
+        error.message = message  # type: ignore[misc]  # click declares it final
+        raise
+
+
 class _LazyCommands(Mapping[str, click.Command]):
     """The commands by name. Each is imported when it is first needed."""
 
@@ -147,8 +166,13 @@ class _Commands(click.Group):
                 raise click.NoSuchOption("--node", message, ctx=error.ctx) from None
 
     @override
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[__name__] = args.copy()
+        return super().parse_args(ctx, args)
+
+    @override
     def invoke(self, ctx: click.Context) -> Any:
-        with errors_as_messages():
+        with _hiding_credentials_in(ctx.meta[__name__]), errors_as_messages():
             try:
                 return super().invoke(ctx)
             except click.NoSuchOption as error:

@@ -4,6 +4,7 @@ Sentry, loguru and Django's debug page record the variables of every frame in a 
 attributes that a frame's current line names.
 """
 
+import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -13,6 +14,25 @@ from types import FrameType
 from typing import Any
 
 from replidict.text import without_contents
+
+_IN_URL = re.compile(
+    r"""
+    (?<=://) ([^/?:@]*:) .* (?=@)  # a password, even one whose / or ? is not escaped
+    | (?<=://) ((?:secret|token):) .+  # the same without its @
+    | (?<=replidict://) [^/?]+ (?=@)  # a token without its name
+    | (?<=[?&;/]) ((?:secret|token|password)=) [^&]+
+    | (?<=[?&]) (archive=) [^&]* (?:@|%40|\?|%3F) [^&]*
+    """,
+    re.VERBOSE | re.IGNORECASE | re.DOTALL,
+)
+"""The credentials in a URL, which may be invalid. The groups have their names, which may be shown."""
+
+
+def masked(text: str, url: str | None = None) -> str:
+    """Return a text with ** for the credentials of a URL. By default, the text is that URL."""
+    for match in _IN_URL.finditer(text if url is None else url):
+        text = text.replace(match[0], "".join(match.groups("")) + "**")
+    return text
 
 
 class HiddenArguments(dict[str, Any]):

@@ -1,14 +1,18 @@
 """The URL that all adapters accept, and the files with credentials. `test_tokens.py` connects each adapter by URL."""
 
+import asyncio
+import re
 import runpy
 import socket
 from dataclasses import asdict
 from datetime import timedelta
 from inspect import signature
+from itertools import product
 from pathlib import Path
 from unittest.mock import Mock
 from urllib.parse import urlencode
 
+import click
 import pytest
 from celery import Celery
 from celery.exceptions import ImproperlyConfigured as WrongBeat
@@ -16,7 +20,8 @@ from django.core.exceptions import ImproperlyConfigured
 from tooz import ToozError
 from tooz.coordination import get_coordinator
 
-from replidict import Options, ReplicatedDict, SecurityError
+from replidict import Options, ReplicatedDict, ReplidictError, SecurityError
+from replidict.cli.main import main
 from replidict.contrib import django
 from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.contrib.cachelib import ReplidictCache
@@ -24,7 +29,7 @@ from replidict.contrib.celery import Scheduler
 from replidict.contrib.celery.backend import ReplidictBackend
 from replidict.contrib.key_value import ReplidictStore
 from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
-from replidict.contrib.opened import close_all
+from replidict.contrib.opened import close_all, open_dict
 from replidict.contrib.patroni_config import Section
 from replidict.contrib.settings import ADAPTER_SETTINGS, ALL_SETTINGS, settings_of, with_files
 from replidict.security.tokens import new_token
@@ -42,15 +47,33 @@ REFUSALS = (TypeError, ValueError, ImproperlyConfigured, WrongBeat, ToozError)
 def broker(url, **conf):
     Celery(
         set_as_current=False, broker=url.replace(":data", f"://{Path.cwd()}/data"), changes=conf
-    ).connection().connect()
+    ).connection().transport.establish_connection()
+
+
+def without_credentials(url):
+    """Return a URL without its `secret=` or `token=`, which Celery would show, and that setting."""
+    if match := re.search(r"&(secret|token)=(\w+)(?=&|$)", url):
+        return url.replace(match[0], ""), {match[1]: match[2]}
+    return url, {}
 
 
 def backend(url, **conf):
-    ReplidictBackend(Celery(set_as_current=False, changes=conf), url=url)
+    url, credentials = without_credentials(url.replace(":data", f"://{Path.cwd()}/data"))
+    for name, value in credentials.items():
+        url = url.replace("://", f"://{name}:{value}@", 1)
+    return ReplidictBackend(Celery(set_as_current=False, changes=conf), url=url)
 
 
 def beat(url, **more):
-    Scheduler(Celery(set_as_current=False, changes={"beat_replidict": {"path": url, **more}}))
+    url, credentials = without_credentials(url)
+    more |= credentials
+    return Scheduler(Celery(set_as_current=False, changes={"beat_replidict": {"path": url, **more}}))
+
+
+def patroni(url, **more):
+    section = Section.parse({"data_dir": url, **more})
+    section.check()
+    return section
 
 
 ADAPTERS = {
@@ -61,7 +84,7 @@ ADAPTERS = {
     "limits": ReplidictStorage,
     "limits.aio": AsyncReplidictStorage,
     "tooz": lambda url, **more: get_coordinator(url, b"member", **more).start(),
-    "Patroni": lambda url, **more: Section.parse({"data_dir": url, **more}).check(),
+    "Patroni": patroni,
     "beat": beat,
     "Celery's broker": broker,
     "Celery's backend": backend,
@@ -77,6 +100,14 @@ def test_a_url_is_converted():
     found = settings_in("replidict:///a%20b?peers=&pickle=false&timeout=1.5&copy=a/,b/&secret_file=x&secret_file=y")
     expected = {"peers": [], "pickle": False, "timeout": 1.5, "copy": ["a/", "b/"], "secret_file": ["x", "y"]}
     assert found == {"path": "/a b", **expected}
+
+
+@pytest.mark.parametrize("name", ["secret", "token"])
+def test_credentials_may_precede_the_path(name):
+    """That is where frameworks look for a password to mask. A + stays a + there."""
+    assert settings_in(f"replidict://{name}:a+b%2F=&[@:@/shop") == {"path": "/shop", name: "a+b/=&[@:"}
+    for slash in ("", "/"):
+        assert settings_in(f"replidict://{name}:a@{slash}?connect=a:1") == {"path": None, name: "a", "connect": "a:1"}
 
 
 def test_a_url_takes_every_option():
@@ -95,6 +126,9 @@ def test_a_url_takes_every_option():
         ("ADDRESS", "neither a directory"),
         ("replidict://HIDDEN@ADDRESS", "give one of these"),
         ("replidict://connect=ADDRESS&token=HIDDEN", "give one of these"),
+        ("replidict://secret:a/HIDDEN@/?connect=ADDRESS", "%2F for a /"),
+        ("replidict://secret:@/?connect=ADDRESS", "secret has no value"),
+        ("replidict://secret:HIDDEN@ADDRESS", "give one of these"),
         ("replidict://?connect=&token=HIDDEN", "connect has no value"),
         ("replidict://?token=HIDDEN", "doesn't say where"),
         ("replidict://?connect=ADDRESS&pickle=maybe", "pickle"),
@@ -148,6 +182,8 @@ WRONG_URLS = {
 def test_each_adapter_refuses_a_wrong_setting_in_its_url(adapter, mistake, opens_nothing):
     """The error names the setting, and no report of it has the secret."""
     url, name = WRONG_URLS[mistake]
+    if (adapter, mistake) == ("Celery's backend", "no & before the token"):
+        name = "credentials in the query"  # it looks like an option of the archive
     with pytest.raises(REFUSALS, match=name) as caught:
         ADAPTERS[adapter](url.replace("HIDDEN", HIDDEN))
     assert not [reporter for reporter, text in reports_of(caught.value).items() if HIDDEN in text]
@@ -360,6 +396,82 @@ def test_connect_refuses_a_url_without_repeating_it():
     with pytest.raises(ValueError, match="it is a URL") as caught:
         ReplicatedDict.connect(f"replidict://?connect=127.0.0.1:1&token={HIDDEN}")
     assert HIDDEN not in str(caught.value)
+
+
+URLS_WITH_CREDENTIALS = [
+    "replidict://secret:HIDDEN@/?connect=ADDRESS",
+    "replidict://token:HIDDEN@/?connect=ADDRESS",
+    "replidict://?connect=ADDRESS&secret=HIDDEN",
+    "replidict://?connect=ADDRESS&token=HIDDEN",
+    "replidict://secret:HIDDEN/x@/?connect=ADDRESS",
+    "replidict://secret:HIDDEN?connect=ADDRESS",
+    "replidict://HIDDEN@ADDRESS",
+    "replidict://?connect=ADDRESS&archive=memory://ann:HIDDEN@bucket/dict",
+    "memory://ann:HIDDEN@bucket/dict",
+    "memory://bucket/dict?password=HIDDEN",
+]
+
+FIRST_USE = {
+    "Django": lambda cache: cache.get("key"),
+    "cachelib": lambda cache: cache.get("key"),
+    "py-key-value": lambda store: asyncio.run(store.get("key")),
+    "APScheduler": lambda store: store.get_all_jobs(),
+    "limits": lambda storage: storage.get("key"),
+    "limits.aio": lambda storage: asyncio.run(storage.get("key")),
+    "Patroni": lambda section: open_dict(**section.arguments()),
+    "beat": lambda scheduler: scheduler._dict(),
+    "Celery's backend": lambda backend: backend.get("key"),
+}
+"""How to make the adapters connect that don't do so at once."""
+
+
+def command_lines(command, words, url):
+    """Yield command lines that have the URL as each option and argument of each command, and as a word too many.
+    Of the options that commands share with `status`, the others get only `--node`."""
+    if isinstance(command, click.Group):
+        yield [*words, url]
+        for name, each in command.commands.items():
+            yield from command_lines(each, [*words, name], url)
+        return
+    takes_value = [each for each in command.params if not getattr(each, "is_flag", False)]
+    shared = {each.name for each in main.commands["status"].params} - {"node"} if words != ["status"] else set()
+    for chosen in [*(each for each in takes_value if each.name not in shared), None]:
+        line = [*words]
+        for each in takes_value:
+            is_option = isinstance(each, click.Option)
+            if each is chosen or each.required or not is_option:
+                ordinary = {"file": "-", "addr": "127.0.0.1:0", "http": "127.0.0.1:0"}.get(each.name, "1")
+                line += [*each.opts[:is_option], url if each is chosen else ordinary]
+        yield line if chosen else [*line, url]
+
+
+@pytest.mark.slow
+def test_no_output_shows_credentials(tmp_path, monkeypatch, caplog):
+    """Each adapter and command gets credentials that the node refuses: in each place for them, in a mistyped URL, and
+    in place of each other argument. No error, error report or log has a part of them."""
+    monkeypatch.chdir(tmp_path)
+    outputs = {}
+    with cluster(tmp_path, 1, secret=SECRET, options=QUICK, timeout=60) as (node,):
+        address = node.status().address
+        urls = [url.replace("HIDDEN", HIDDEN).replace("ADDRESS", address) for url in URLS_WITH_CREDENTIALS]
+        places = [(url, {}) for url in urls]
+        places += [(f"replidict://?connect={address}", {name: HIDDEN}) for name in ("secret", "token")]
+        for (name, make), (url, arguments) in product(ADAPTERS.items(), places):
+            is_celery = name.startswith("Celery")
+            if (is_celery and arguments) or ((is_celery or name == "tooz") and url.startswith("memory:")):
+                continue  # their frameworks never pass that on
+            with pytest.raises((*REFUSALS, ReplidictError, ConnectionError)) as caught:
+                FIRST_USE.get(name, repr)(make(url, **arguments))
+            outputs[name, url, *arguments] = str(reports_of(caught.value))
+        for url in urls:
+            for line in command_lines(main, [], url):
+                outputs[*line] = run(address, *line, given=b"").output
+        for variable in ("REPLIDICT_SECRET", "REPLIDICT_TOKEN", "REPLIDICT_TOKEN_FILE"):
+            outputs[variable] = run(address, "keys", **{variable: HIDDEN}).output
+        close_all()
+    outputs["log"] = caplog.text
+    key = HIDDEN.rpartition("_")[2]  # a token's id is public
+    assert not {place for place, text in outputs.items() if key[:6] in text or key[-6:] in text}
 
 
 def test_a_warning_does_not_print_a_line_with_credentials(tmp_path):

@@ -202,7 +202,7 @@ def test_a_token_in_the_wrong_place(tmp_path):
     ReplidictCache(path=tmp_path, token=None)  # as from `os.environ.get`
     with pytest.raises(ValueError, match="a token is for a client"):
         Section(data_dir="data", address="a:1", peers=[], token="rdt_secret").arguments()
-    with pytest.raises(tooz.ToozError, match=r"^replidict://host:7000: a host can't"):
+    with pytest.raises(tooz.ToozError, match=r"^a host can't"):
         coordination.get_coordinator("replidict://rdt_secret@host:7000", b"me").start()
 
 

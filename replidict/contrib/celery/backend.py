@@ -11,7 +11,7 @@ from typing import Any, override
 from celery import current_app, current_task, signals, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
-from celery.exceptions import ChordError
+from celery.exceptions import ChordError, ImproperlyConfigured
 from celery.result import GroupResult, ResultSet
 from kombu.utils.encoding import bytes_to_str
 
@@ -22,10 +22,11 @@ from replidict.contrib.celery.chords import Chord
 from replidict.contrib.celery.chunks import sending_callback
 from replidict.contrib.celery.result_quota import quota_of
 from replidict.contrib.celery.room import check_room_for_result, expected_quotas, is_nearly_full
-from replidict.contrib.celery.site import ClusterUnavailable, Dict, MessageTooLarge, cluster_of, logger, masked
+from replidict.contrib.celery.site import ClusterUnavailable, Dict, MessageTooLarge, cluster_of, logger
 from replidict.contrib.celery.unused_settings import check_backend
 from replidict.contrib.celery.waiting import StateWait
-from replidict.runtime.error_reports import hiding_credentials
+from replidict.contrib.settings import has_credentials_in_query
+from replidict.runtime.error_reports import hiding_credentials, masked
 
 type Meta = dict[str, Any]
 """The state of a task, with its result."""
@@ -60,6 +61,12 @@ class ReplidictBackend(KeyValueStoreBackend):
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         super().__init__(app, url=url, **kwargs)
         check_backend(app.conf)
+        if has_credentials_in_query(url or ""):
+            raise ImproperlyConfigured(
+                "`celery report` would show the credentials in the query of the backend's URL. Give secret_file= or "
+                "token_file=, or begin the URL with replidict://secret:VALUE@/ or replidict://token:VALUE@/. Let the "
+                "driver of an archive find its credentials in the environment"
+            )
         self._cluster = cluster_of(url, app.conf.result_backend_transport_options)
         self.task_keyprefix = self._cluster.folder("results")
         self.group_keyprefix = self._cluster.folder("groups")

@@ -31,6 +31,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from types import FrameType
 from typing import Any, NotRequired, TypedDict, override
+from urllib.parse import urlsplit
 
 from celery import Celery, beat
 from celery.beat import ScheduleEntry
@@ -42,7 +43,7 @@ from replidict.api.for_adapters.settings import signal_self, wall_times
 from replidict.contrib.celery.site import PREFIX, URL_SETTINGS, logger, prefix_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import completed, opener, token_has_ended
-from replidict.contrib.settings import is_url, settings_of, with_files
+from replidict.contrib.settings import has_credentials_in_query, is_url, settings_of, with_files
 from replidict.runtime.error_reports import HiddenArguments, hiding_credentials
 
 LIFETIME = 0.5
@@ -386,6 +387,11 @@ def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
         given = dict(setting)
         location = given.pop("path", None)
         arguments = HiddenArguments(with_files(settings_of(location, given, ("prefix", "ttl"))))
+    if is_url(location) and (urlsplit(location).netloc or has_credentials_in_query(location)):
+        raise ImproperlyConfigured(
+            "`celery report` would show the credentials in the URL of beat_replidict. Give secret_file= or "
+            'token_file=, or use a dict such as {"path": URL, "secret": ...}'
+        )
     prefix = arguments.pop("prefix", f"{PREFIX}{app.main or 'default'}/")
     ttl = arguments.pop("ttl", 10.0)
     if not isinstance(prefix, str):

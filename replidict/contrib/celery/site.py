@@ -17,7 +17,6 @@ A process copies only `routes/`.
 
 import logging
 import os
-import re
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -247,8 +246,3 @@ def prefix_of(settings: Mapping[str, Any], namespace: str | None) -> str:
 def is_in_task() -> bool:
     """Whether the caller is a task that a worker runs."""
     return bool(current_task) and not (current_task.request.called_directly or current_task.request.is_eager)
-
-
-def masked(url: str) -> str:
-    """Return a URL without its credentials."""
-    return re.sub(r"(\b(?:secret|token)=)[^&]*|(?<=://)[^/?]*(?=@)", r"\1**", url)

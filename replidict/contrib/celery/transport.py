@@ -18,12 +18,12 @@ from replidict import ReplicatedDict, ReplidictError, __version__
 from replidict.contrib.celery.broadcasts import BroadcastListener
 from replidict.contrib.celery.channel import ReplidictChannel
 from replidict.contrib.celery.chunks import Payload
-from replidict.contrib.celery.site import ClusterAccess, ClusterUnavailable, cluster_of, masked
+from replidict.contrib.celery.site import ClusterAccess, ClusterUnavailable, cluster_of
 from replidict.contrib.celery.unused_settings import check_broker
 from replidict.contrib.celery.waiting import READ_WITHIN
 from replidict.contrib.celery.worker import adapt_worker
 from replidict.contrib.opened import in_use
-from replidict.runtime.error_reports import hiding_credentials
+from replidict.runtime.error_reports import hiding_credentials, masked
 
 TURN = 0.005
 """For how many seconds messages are delivered before the event loop gets its turn again."""

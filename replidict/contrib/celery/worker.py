@@ -8,8 +8,9 @@ from typing import Any, override
 
 from celery import bootsteps, current_task, signals, states, version_info
 
-from replidict.contrib.celery.site import is_in_task, masked
+from replidict.contrib.celery.site import is_in_task
 from replidict.contrib.settings import is_url
+from replidict.runtime.error_reports import masked
 
 is_in_consumer = ContextVar("replidict.celery.is_in_consumer", default=False)
 """Whether the caller is a worker's own loop. That connects again after a connection error, and dies of any other."""

@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from math import inf
 from unittest.mock import Mock, patch
+from urllib.parse import quote
 
 import pytest
 from celery.exceptions import ImproperlyConfigured
@@ -23,12 +24,14 @@ from replidict.calls import prefetch
 from replidict.contrib import opened
 from replidict.contrib.cachelib import ReplidictCache
 from replidict.contrib.celery import Scheduler, etas, site
+from replidict.contrib.celery.backend import ReplidictBackend
 from replidict.contrib.celery.worker import ConsumerStep
 from replidict.fsm.commands import EndLeases
 from replidict.local_copy import leases, locks
 from tests.contrib.celery.shop import TIMEOUT, app_for
 from tests.support.clusters import standing_still, wait_until
 from tests.support.internals import copy_of
+from tests.support.wire import SECRET
 
 pytestmark = pytest.mark.slow
 
@@ -634,10 +637,29 @@ def test_errors_say_what_to_do(connection, token_url):
             Connection(url).connect()
 
 
-def test_credentials_are_not_shown():
-    """`as_uri` hides the secret in the URLs of the broker and the backend, which Celery prints when a worker starts."""
-    app = app_for("replidict://?connect=db-a:7000,db-b:7000&secret=0123456789abcdef0123456789abcdef")
-    assert app.connection().as_uri() == app.backend.as_uri() == "replidict://?connect=db-a:7000,db-b:7000&secret=**"
+@pytest.mark.parametrize("name", ["secret", "token"])
+def test_credentials_may_precede_the_path(node, name):
+    """Both URLs work with them, and the report and the worker's banner show only their name."""
+    value = SECRET if name == "secret" else node.create_token("celery", write="celery/")
+    url = f"replidict://{name}:{quote(value, safe='')}@/?connect={node.status().address}&timeout=60"
+    app = app_for(url)
+    app.backend.mark_as_done(app.send_task("total").id, 1)
+    assert len(node.sub("celery/queues/")) == len(node.sub("celery/results/")) == 1
+    assert app.connection().as_uri() == app.backend.as_uri() == url.replace(quote(value, safe=""), "**")
+    assert quote(value, safe="") not in app.bugreport()
+
+
+@pytest.mark.parametrize("option", ["secret=hunter2", "token=hunter2", "archive=sftp://ann:hunter2@host/dict"])
+def test_only_the_broker_takes_credentials_in_its_query(option):
+    """Celery lets a broker mask its own URL. Of the backend's, it masks only the password, and of beat's nothing."""
+    url = f"replidict://?connect=db-a:7000&{option}"
+    app = app_for(url, result_backend=None)
+    assert "hunter2" not in app.bugreport()
+    with pytest.raises(ImproperlyConfigured, match=r"secret_file=.* replidict://secret:VALUE@/"):
+        ReplidictBackend(app, url=url)
+    for each in (url, "replidict://secret:hunter2@/?connect=db-a:7000"):
+        with pytest.raises(ImproperlyConfigured, match="URL of beat_replidict"):
+            Scheduler(app_for(url, beat_replidict=each))
 
 
 @pytest.mark.parametrize(("options", "prefix"), [({}, "own/"), ({"global_keyprefix": "staging"}, "own/staging/")])
