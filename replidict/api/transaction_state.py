@@ -18,7 +18,7 @@ from sortedcontainers import SortedDict
 
 from replidict.api.bodies import BodyState, bypass_error, calling_transaction
 from replidict.api.scheduling.records import FOLDER
-from replidict.api.transaction_commit import Commit, conflict
+from replidict.api.transaction_commit import Commit, conflict, named
 from replidict.api.views import seconds_until
 from replidict.calls.keyspace import Keyspace
 from replidict.calls.operations import summed
@@ -409,6 +409,11 @@ class TransactionState:
     def finish_body(self) -> None:
         """Call this when the body has returned. With `writeback`, store the values that it has changed in place. By
         default, raise `LostChangeWarning` if such a change would be lost."""
+        if self.edited:
+            raise ReplidictError(
+                f"the edit of {named([*self.edited])} has not ended, so nothing was written: end its block, or close "
+                "its ExitStack, inside the transaction"
+            )
         if self.values is not None:
             self.values.finish()
 

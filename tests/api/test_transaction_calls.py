@@ -2,7 +2,7 @@
 
 import pickle
 import re
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
@@ -73,6 +73,15 @@ def test_a_key_is_not_written_during_its_edit(d):
                 write()
         items.append(1)
     assert d["a/list"] == [1]
+
+
+def test_a_body_does_not_commit_during_an_edit(d):
+    """An `ExitStack` that was entered before the transaction would end the edit too late."""
+    d.update(ann={"balance": 50}, takings=0)
+    with pytest.raises(ReplidictError, match="edit of 'ann' has not ended"), ExitStack() as stack, d.transaction() as t:
+        stack.enter_context(t.edit("ann"))["balance"] -= 10
+        t["takings"] += 10
+    assert d == {"ann": {"balance": 50}, "takings": 0}
 
 
 def assign_to_the_variable(t):
