@@ -326,7 +326,8 @@ class TransactionState:
 
     @contextmanager
     def editing(self, key: Hashable) -> Iterator[None]:
-        """Refuse the writes and edits of a key during a block."""
+        """Refuse the writes and edits of a key during a block. Raises `EncodingError` if it can't be a key."""
+        self.reads.encoded(key)
         self.check_writable(key)
         if isinstance(self.values, Writeback):  # the edit must see what the body has changed in place
             self.values.store_changes(key)

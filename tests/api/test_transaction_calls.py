@@ -6,6 +6,7 @@ from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
+from itertools import product
 from random import Random
 from typing import Annotated
 
@@ -227,6 +228,24 @@ def test_random_calls_do_what_they_do_on_the_dict(d, seed):
         assert contents(in_one_step) == contents(direct)
         assert in_one_step.transact(results_of, calls, writeback=writeback) == results_of(direct, calls)
         assert contents(in_one_step) == contents(direct)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda m, key: m.delete(key),
+        lambda m, key: m.pop(key, None),
+        lambda m, key: m.expire(key, 60),
+        lambda m, key: m.transform(key, abs, 0),
+        lambda m, key: append(m, key, 0, None),
+    ],
+)
+def test_an_unhashable_key_is_refused_as_on_the_dict(d, call):
+    """That error is an `EncodingError`, which says what to use instead."""
+    for view, key in product([d, d.sub("a/")], [[1], ("a", [1])]):
+        for run in (partial(call, view), partial(view.transact, call)):
+            with pytest.raises(EncodingError):
+                run(key)
 
 
 def test_delete_may_depend_on_a_revision(d):
