@@ -427,6 +427,15 @@ def test_a_delete_of_a_missing_key_is_found_before_a_snapshot_of_the_same_revisi
         d.revert(now(1), until=now(2))
 
 
+def test_renewing_a_missing_key_is_no_revocation(d, now):
+    """That holds for `expire` on the dict, and in a transaction."""
+    d["session"] = 1
+    d.clear()
+    d.expire("session", 60)
+    beside_a_write(lambda t: t.expire("session", 60))(d)
+    assert d.revert(now(1), until=now(2)) == (1, 0, 0)
+
+
 def test_a_delete_that_was_refused_is_no_revocation(d, now):
     """Its transaction has had a conflict."""
     d["k"] = 1
