@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from collections.abc import Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -12,6 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from replidict import Archive, EncodingError, NotCommitted, ReplicatedDict
+from replidict.calls.keyspace import Keyspace
 from replidict.cli.main import main
 from replidict.contrib.caching import storable
 from replidict.fsm.values.codec import encode
@@ -144,6 +146,13 @@ def test_a_field_of_that_type_is_stored_as_a_dict(d, kind):
     plans = d.sub("plans/", type=kind)
     plans["k"] = kind(limits=LIMITS)
     assert exactly_equal([d["plans/k"], plans["k"].limits], [STORED, LIMITS])
+
+
+def test_a_mapping_field_does_not_wait_for_the_level(d, monkeypatch):
+    """It is stored alike at every level. Learning the level would block an event loop while the copy is loading."""
+    monkeypatch.setattr(Keyspace, "refuses_frozendicts", lambda self: pytest.fail("the level was asked for"))
+    d.sub("s/", type=Mapping[str, Any])["k"] = KEY
+    assert exactly_equal(d["s/k"], dict(KEY))
 
 
 def test_a_custom_codec_gets_dicts_from_a_typed_view(tmp_path):

@@ -89,10 +89,10 @@ class RoundTrips:
         except Mismatch:
             return self._load(value, data, encoded)
         read = guarded(_frozendicts_in, with_dicts.back)
-        if read < written and not self._refuses_frozendicts():
+        if read < written:
             with suppress(Mismatch):
                 with_frozendicts = self._load(value, data, encoded)
-                if guarded(_frozendicts_in, with_frozendicts.back) > read:
+                if guarded(_frozendicts_in, with_frozendicts.back) > read and not self._refuses_frozendicts():
                     return with_frozendicts
         return with_dicts
 
