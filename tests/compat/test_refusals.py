@@ -122,8 +122,9 @@ def test_an_old_node_is_refused(tmp_path, release):
         node.kill()
 
 
-def test_a_program_cannot_write_to_a_node_at_level_7(tmp_path):
-    """It can read. Its writes, and the command `lock`, fail with what holds the level, instead of waiting for it."""
+def test_a_program_cannot_write_to_a_node_at_level_7(tmp_path, caplog):
+    """It can read. Its writes, and the command `lock`, fail with what holds the level. A call without a timeout logs
+    that, and goes on once the level has risen."""
     (address,) = own_addresses(1)
     node = Process(tmp_path, address, options={"max_feature_level": 7})
     node.tree = sources("2.0.0")
@@ -137,6 +138,15 @@ def test_a_program_cannot_write_to_a_node_at_level_7(tmp_path):
         command = [sys.executable, "-m", "replidict", "lock", "x", "--node", address, "--timeout", "3", "--", "true"]
         done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         assert done.returncode != 0 and why in done.stderr
+
+        with ReplicatedDict.connect(address, timeout=2) as d:
+            leadership = d.run_as_leader("cron", lambda held: held.lost.wait())
+            wait_until(lambda: re.search(f"'cron' waits.*{why}", caplog.text), "the candidate says why", 30)
+            node.close()
+            node.use_options()
+            node.wait_for_programs(0)
+            node.start()
+            wait_until(lambda: leadership.is_leader, "the candidate leads")
     finally:
         node.kill()
 
