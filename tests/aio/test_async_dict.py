@@ -350,7 +350,7 @@ def test_there_is_no_leader(tmp_path: Path) -> None:
         with pytest.raises(LockTimeout, match="no majority"):
             async with a.lock("l"):
                 pass
-        with pytest.raises(NotCommitted, match="no majority granted a lease"):
+        with pytest.raises(NotCommitted, match=r"no lease was granted.*no majority"):
             await a.lease()
 
         # Cancel two writes. Only the second one's timeout lasts until there is a leader.

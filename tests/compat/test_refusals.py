@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from replidict import NotCommitted, ReplicatedDict, ReplidictError, StorageError
-from replidict.api.internals import let_attach
+from replidict.api.internals import core_of, let_attach
 from replidict.version import OLDEST, THIS, Release
 from tests.compat.old_release import EARLIER_LEVELS, sources
 from tests.support.clusters import cluster, wait_until
@@ -131,17 +131,19 @@ def test_a_program_cannot_write_to_a_node_at_level_7(tmp_path, caplog):
     why = "has max_feature_level=7: to finish the upgrade"
     try:
         node.start().do("set", "k", 1)
-        with ReplicatedDict.connect(address, timeout=60) as d:
-            assert d.get("k", linearizable=True) == 1 and not d.wait_ready(0.1)
-            with pytest.raises(NotCommitted, match=why):
-                d.set("k", 2, timeout=0.5)
         command = [sys.executable, "-m", "replidict", "lock", "x", "--node", address, "--timeout", "3", "--", "true"]
         done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         assert done.returncode != 0 and why in done.stderr
 
-        with ReplicatedDict.connect(address, timeout=2) as d:
+        with ReplicatedDict.connect(address, timeout=60) as d:
+            assert d.get("k", linearizable=True) == 1 and not d.wait_ready(0.1)
+            core = core_of(d)
+            core.timeout = core.copy.timeout = 0.5  # only now, because connecting may take longer
+            for call in (partial(d.set, "k", 2), d.lease):
+                with pytest.raises(NotCommitted, match=why):
+                    call()
             leadership = d.run_as_leader("cron", lambda held: held.lost.wait())
-            wait_until(lambda: re.search(f"'cron' waits.*{why}", caplog.text), "the candidate says why", 30)
+            wait_until(lambda: re.search(f"'cron' waits.*{why}", caplog.text), "the candidate says why")
             node.close()
             node.use_options()
             node.wait_for_programs(0)
