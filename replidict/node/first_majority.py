@@ -6,8 +6,8 @@ nodes could still come back as a majority, and confirm other writes.
 Rules:
 
 1. The rule binds only a node with `peers=` or `discover=`. Without them, the node runs alone.
-2. With `discover=`, the majority is that of `voter_count`. With `peers=`, it is that of the members that want a vote,
-   which at first are the listed nodes. So members that are removed or made read replicas don't count.
+2. With `discover=`, the majority is that of the cluster's `voter_count`. With `peers=`, it is that of the members that
+   want a vote, which at first are the listed nodes. So members that are removed or made read replicas don't count.
 3. The wait is stored, and ends for good with the first committed configuration that has so many voters.
 4. A node that joins during the wait takes part in it, because it may become the leader before the wait ends.
 5. The leader holds the commands of all programs, but appends its own. A program's first command requests a session, so
@@ -49,12 +49,12 @@ class FirstMajority:
 
     def _count_wanted(self) -> int:
         """Return how many voters the cluster is meant to have (rule 2)."""
-        if self._settings.voter_count:
-            return self._settings.voter_count
-        if self._member.is_newly_restored:  # the listed nodes have yet to be added
-            return len(self._settings.given_peers)
         members = self._state.committed_members
-        return len(members.voters | members.promotable)
+        if self._member.is_newly_restored and self._settings.given_peers:
+            return len(self._settings.given_peers)
+        if members.autopilot is not None:
+            return members.autopilot.voter_count
+        return self._settings.voter_count or len(members.voters | members.promotable)
 
     @property
     def waiting_for(self) -> str | None:

@@ -100,6 +100,16 @@ def test_without_its_argument_the_node_runs_alone(machines):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("machines", ["discover"], indirect=True)
+def test_a_node_that_joins_goes_by_the_voter_count_of_the_cluster(machines):
+    """If it went by its own, it would go on waiting, and hold all writes once it leads."""
+    machines.restore(0)
+    d = machines.start(0)
+    wait_until(lambda: node_of(d).engine.state.committed_members.autopilot, "the cluster uses discover=")
+    assert machines.start(1, voter_count=5).wait_ready(20)
+
+
+@pytest.mark.slow
 def test_the_wait_ends_for_good(machines):
     """A cluster that has had its majority may go back to one node, with the same arguments."""
     machines.restore(0)
