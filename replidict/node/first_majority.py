@@ -29,6 +29,8 @@ class FirstMajority:
         self._settings = settings
         if settings.finds_others and self._member.is_newly_restored:
             self._member.set_awaits_voters(True)
+        self.expects_peers = bool(settings.given_peers) and self._member.pins.awaits_voters
+        """Whether this node was restored or recovered, and has yet to add the addresses of `peers=` as members."""
         self.step()
 
     def step(self) -> None:
@@ -36,7 +38,10 @@ class FirstMajority:
         if not self._member.pins.awaits_voters:
             return
         state = self._state
-        voters = len(state.committed_members.voters)
+        members = state.committed_members
+        if len(members.all) > 1:
+            self.expects_peers = False
+        voters = len(members.voters)
         majority = self._count_wanted() // 2 + 1
         runs_alone = voters == 1 and not self._settings.finds_others  # it may get its argument back later
         if voters >= majority and not runs_alone:
@@ -50,7 +55,7 @@ class FirstMajority:
     def _count_wanted(self) -> int:
         """Return how many voters the cluster is meant to have (rule 2)."""
         members = self._state.committed_members
-        if self._member.is_newly_restored and self._settings.given_peers:
+        if self.expects_peers:
             return len(self._settings.given_peers)
         if members.autopilot is not None:
             return members.autopilot.voter_count

@@ -101,6 +101,20 @@ def test_without_its_argument_the_node_runs_alone(machines):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("machines", ["discover"], indirect=True)
+def test_a_node_that_changes_from_discover_to_peers_goes_on_waiting(machines):
+    """It adds the listed nodes, as if it had had them from the start."""
+    machines.restore(0)
+    d = machines.start(0)
+    wait_until(lambda: node_of(d).engine.state.committed_members.autopilot, "the cluster uses discover=")
+    machines.stop(0)
+    machines.arguments |= {"discover": None, "peers": machines.addresses}
+    assert_waits(machines.start(0))
+    machines.start(1)["new"] = True
+    machines.assert_one_cluster("old", "new")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("machines", ["discover"], indirect=True)
 def test_a_node_that_joins_goes_by_the_voter_count_of_the_cluster(machines):
     """If it went by its own, it would go on waiting, and hold all writes once it leads."""
     machines.restore(0)
