@@ -310,9 +310,10 @@ def test_delete_everything_with_a_prefix(node: Dict) -> None:
     may come from a variable that is not set."""
     node.update({"a/1": 1, "a/2": 2, "b": 3, 1: 4})
     revision = node.status().revision
-    assert stdout_of(node, "delete", "--prefix", "a/").startswith("2 keys removed at")
+    assert stdout_of(node, "delete", "--prefix", "a/") == f"2 keys removed at revision {revision + 1}\n"
     assert node == {"b": 3, 1: 4} and node.status().revision == revision + 1
-    assert json.loads(stdout_of(node, "delete", "--prefix", "a/", "--json")) == {"done": True, "keys": 0}
+    again = json.loads(stdout_of(node, "delete", "--prefix", "a/", "--json"))
+    assert again == {"done": True, "keys": 0, "revision": None}
     for words in (["--prefix", ""], ["b", "--prefix", "b"], ["--prefix", "b", "--prefix", "c"], []):
         assert run(node, "delete", *words).exit_code == 2
     assert len(node) == 2
