@@ -665,8 +665,9 @@ def test_fork_while_others_write(any_dict: Dict) -> None:
 
 
 def _without_quorum(root: Path, **arguments: Any) -> Dict:
-    """Open a member whose peers are not running."""
+    """Open a member whose peers are not running. It has the key "old"."""
     with cluster(root) as nodes:
+        nodes[0]["old"] = 1
         addresses = [d.status().address for d in nodes]
     return open_member(root, addresses, 0, **arguments)
 
@@ -695,7 +696,7 @@ def test_without_quorum_nothing_was_sent(tmp_path: Path) -> None:
         for name in ("get, linearizable", "versioned, linearizable", "barrier", "get, bounded"):
             assert_times_out(ReadTimeout, 0.15, partial(READS[name], lone))
         assert lone.wait_ready(0.1) is False
-        assert (lone.get("a"), "a" in lone, len(lone), lone.snapshot()) == (None, False, 0, {})  # from its own copy
+        assert (lone.get("a"), "a" in lone, len(lone), lone.snapshot()) == (None, False, 1, {"old": 1})
         assert lone.status().leader is None
 
 
