@@ -141,6 +141,25 @@ def test_opening(work, code, name):
 
 
 @each_error
+def test_opening_after_a_power_cut(work, code):
+    """If the log has lost its end, the history never shows the lost writes in place of later ones."""
+    shutil.copy(work / "node" / "replidict.db", work / "synced")
+    with ReplicatedDict(work / "node", options=QUICK) as d:
+        for _ in range(20):
+            d["n"] = "lost"
+    ReplicatedDict(work / "node", options=QUICK).close()  # this writes the segments that are due
+    shutil.copy(work / "synced", work / "node" / "replidict.db")
+    for error in errors_in_turn(work, code, "node"):
+        d = None
+        with failing_with_cause(error):
+            d = ReplicatedDict(work / "node")
+        if d is not None:
+            with d:
+                write_up_to(d, LAST + 3)
+            assert values_in(work / "node")[-4:] == [*range(LAST, LAST + 4)], error.where
+
+
+@each_error
 def test_opening_beside_an_archive(work, code):
     """A node that has lost its disk never begins an empty dict beside an archive with data."""
     for error in errors_in_turn(work, code, "archive"):
