@@ -49,6 +49,16 @@ def test_a_new_database_never_replaces_a_file(tmp_path):
     assert link.is_symlink()
 
 
+@pytest.mark.parametrize("name", ["replidict.db.new", "replidict.db.restoring"])
+def test_a_crash_leaves_the_database_no_second_name(tmp_path, name):
+    """A new database has both names for a moment. The temporary one would later pass for an unfinished restore, and
+    keep the node from repairing itself."""
+    ReplicatedDict(tmp_path).close()
+    (tmp_path / name).hardlink_to(tmp_path / "replidict.db")
+    ReplicatedDict(tmp_path).close()
+    assert not (tmp_path / name).exists()
+
+
 # -- each call in turn ------------------------------------------------------------------------------------------------
 
 LAST = 24
