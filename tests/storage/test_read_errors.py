@@ -59,6 +59,42 @@ def test_a_crash_leaves_the_database_no_second_name(tmp_path, name):
     assert not (tmp_path / name).exists()
 
 
+@pytest.fixture
+def close_folder(monkeypatch):
+    """A function that creates a folder of another user, as root's `lost+found` is on every mounted disk."""
+
+    def close(folder):
+        folder.mkdir(parents=True)
+
+        def refusing(call, is_refused):
+            def refuse(path, *arguments, **named):
+                if isinstance(path, str | os.PathLike) and is_refused(path, **named):
+                    raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)
+                return call(path, *arguments, **named)
+
+            return refuse
+
+        def leads_inside(path, follow_symlinks=True, **_):
+            return follow_symlinks and os.path.realpath(path).startswith(f"{folder}{os.sep}")
+
+        monkeypatch.setattr(os, "stat", refusing(os.stat, leads_inside))
+        monkeypatch.setattr(os, "listdir", refusing(os.listdir, lambda path: str(path) == str(folder)))
+
+    return close
+
+
+def test_an_archive_may_lie_among_the_files_of_others(tmp_path, close_folder):
+    """Only its own folders must be readable."""
+    archive = tmp_path / "archive"
+    close_folder(archive / "lost+found")
+    (archive / "link").symlink_to(archive / "lost+found" / "file")
+    with ReplicatedDict(tmp_path / "node", archive=archive) as d:
+        d["n"] = 1
+    assert Archive(archive).at() == {"n": 1}
+    inspected = CliRunner().invoke(main, ["inspect", str(archive)])
+    assert inspected.exit_code == 0, inspected.output
+
+
 # -- each call in turn ------------------------------------------------------------------------------------------------
 
 LAST = 24
