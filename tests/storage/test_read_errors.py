@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+import sqlite3
 from contextlib import contextmanager
 from itertools import count
 
@@ -93,6 +94,15 @@ def test_an_archive_may_lie_among_the_files_of_others(tmp_path, close_folder):
     assert Archive(archive).at() == {"n": 1}
     inspected = CliRunner().invoke(main, ["inspect", str(archive)])
     assert inspected.exit_code == 0, inspected.output
+
+
+def test_the_files_of_others_hide_no_advice(tmp_path, close_folder):
+    """A node that is being repaired still says where its old files are."""
+    close_folder(tmp_path / "lost+found")
+    ReplicatedDict(tmp_path / "damaged").close()
+    (tmp_path / "joining").touch()
+    with pytest.raises(StorageError, match=r"before a repair is in \S+damaged, which"):
+        Archive(tmp_path).at()
 
 
 # -- each call in turn ------------------------------------------------------------------------------------------------
@@ -243,6 +253,17 @@ def test_restoring(work, code, source):
         assert before.items() <= files_in(work).items(), error.where
         if has_restored or (work / "target" / "replidict.db").exists():
             assert n_in(work / "target") == expected, error.where
+
+
+def test_a_snapshot_that_cannot_be_opened_is_named(work, monkeypatch):
+    """The advice is about that file. Deleting the database instead would lose the latest writes."""
+    snapshot = max(work.glob("node/snapshots/*.db"))
+    connect = sqlite3.connect
+    monkeypatch.setattr(sqlite3, "connect", lambda url, **named: connect(url.replace(snapshot.name, "no/db"), **named))
+    for call in (ReplicatedDict, lambda node: ReplicatedDict.restore(node, work / "target")):
+        with pytest.raises(StorageError, match=f"{snapshot.name}.* move it away$") as raised:
+            call(work / "node")
+        assert "replidict.db" not in str(raised.value)
 
 
 @each_error

@@ -18,14 +18,13 @@ from replidict.runtime.files import exists, is_folder
 from replidict.runtime.operating_system import sync
 from replidict.runtime.paths import FILE_NAME
 from replidict.storage import high_water_mark, last_run
-from replidict.storage.archive.node_files import HISTORY, SNAPSHOTS
+from replidict.storage.archive.node_files import DAMAGED, HISTORY, SNAPSHOTS
 from replidict.storage.atomic_files import read_small_file, write_atomically
 from replidict.storage.damage import file_advice
 from replidict.storage.database import UNSYNCED
 from replidict.storage.directory import MEMBER as MEMBER
 
 REPAIR = "repair"
-DAMAGED = "damaged"
 
 NODE_FILES = (
     FILE_NAME,

@@ -32,6 +32,7 @@ logger = Logger(__name__)
 SNAPSHOTS = "snapshots"
 HISTORY = "history"
 COMMITTED = "committed"
+DAMAGED = "damaged"
 
 LOCATION = "archive-location"
 ROUTES = "archive-links"
@@ -117,7 +118,8 @@ def automatic_snapshots(directory: Path) -> list[tuple[SnapshotFile, str]]:
                 if not exists(path):  # it has just been pruned
                     continue
                 if not is_unreadable(error):
-                    raise UnknownFileError(f"can't open {path}: {error}") from error
+                    advice = "Check its permissions and the disk, or move it away"
+                    raise UnknownFileError(f"can't open the snapshot {path}: {error}. {advice}") from error
                 index = UNREADABLE
                 node_id = ""
             file = SnapshotFile(f"{SNAPSHOTS}/{name}", index, revision=int(match[1]), time=parse_time(match[2]))
