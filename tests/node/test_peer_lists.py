@@ -292,6 +292,20 @@ def test_added_machines_create_no_cluster(tmp_path: Path, start: Start, way_out:
         assert d.wait_ready(60)
 
 
+@pytest.mark.slow
+def test_a_member_does_not_pause_for_long_until_an_added_node_has_joined(start: Start, monkeypatch) -> None:
+    """Machines that are started together create a cluster within a fraction of a second, unless a member calls one."""
+    old, added, other = free_addresses(3)
+    with start(old) as member:
+        member.add_peer(added)
+    monkeypatch.setattr(discovery, "BACKOFF", (0.1, 3600.0))
+    rounds = []
+    monkeypatch.setattr(discovery.Discovery, "_keep_place", lambda self: rounds.append(self))
+    start(old, peers=[added])
+    wait_until(lambda: bool(rounds), "the member has called in vain")
+    assert_fails_with(start(added, peers=[other]), f"the cluster of {old} has a member at {added}")
+
+
 def test_an_address_is_corrected_along_with_join(tmp_path: Path, start: Start) -> None:
     """A node that is still waiting for its peers may join a cluster at another address."""
     old, typo, new = free_addresses(3)
