@@ -91,6 +91,13 @@ def test_a_beginning_loses_no_write(story: str, search: Search) -> None:
     assert keys
 
 
+@pytest.mark.slow
+def test_a_restored_cluster_of_five_can_lose_one_of_its_first_three_voters() -> None:
+    """The other two go on writing, and admit the nodes that were missing."""
+    with story_after("abc ab abde", Search(founders=5, is_restored=True)) as told:
+        assert len(told.directories["e"][-1].keys) == len("abc" + "ab" + "abde")
+
+
 def test_a_node_that_cannot_be_called_must_not_propose(monkeypatch: pytest.MonkeyPatch) -> None:
     """The search notices if nodes promise although they have not reached each other."""
     report = Newcomer.report
