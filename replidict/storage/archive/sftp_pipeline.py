@@ -176,7 +176,14 @@ class Pipeline:
             if answer.kind == sftp.CMD_NAME:
                 found.update(_parse_names(answer.expect(sftp.CMD_NAME)))
         self._open_ids.clear()
+
+        # OpenSSH leaves out the names that it can't examine. Some accounts may examine nothing, which proves nothing.
+        if not found and self._is_stat_denied(f"{path}/.") and not self._is_stat_denied(path):
+            raise OSError(errno.EACCES, "the folder may not be searched: correct its permissions", path)
         return found
+
+    def _is_stat_denied(self, path: str) -> bool:
+        return self._ask(_request(sftp.CMD_STAT, path)).has_status(sftp.SFTP_PERMISSION_DENIED)
 
     def _ask(self, request: _Request) -> _Answer:
         [answer] = self._ask_all([request])

@@ -388,6 +388,23 @@ def test_a_listing_must_say_what_is_a_folder(tmp_path, stored):
         place_at(url).folders()
 
 
+@pytest.mark.parametrize("refused", ["inside", "everywhere"])
+def test_a_folder_that_cannot_be_searched_is_not_empty(tmp_path, refused):
+    """OpenSSH leaves out each name that it can't examine. But an account that may examine nothing, and only list, can
+    still begin an archive."""
+
+    class Refusing(StandardFiles):
+        def stat(self, path):
+            if refused == "everywhere" or path.endswith("/."):
+                return paramiko.SFTP_PERMISSION_DENIED
+            return super().stat(path)
+
+    (tmp_path / "dict").mkdir()
+    outcome = pytest.raises(OSError, match="may not be searched") if refused == "inside" else nullcontext()
+    with sftp_server(tmp_path, files=Refusing) as (url, _), outcome:
+        assert place_at(url).sizes() == {}
+
+
 def test_listings_leave_nothing_behind(tmp_path, stored):
     """A node lists its archive every minute for months. paramiko would keep a record of each request."""
 
