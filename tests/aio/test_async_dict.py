@@ -364,6 +364,7 @@ def test_there_is_no_leader(tmp_path: Path) -> None:
 
     with open_member(tmp_path, addresses, 0) as first, open_member(tmp_path, addresses, 1) as second:
         assert first.wait_ready(60) and second.wait_ready(60)
+        first["old"] = 1  # the reads of an empty copy have another error
     with open_member(tmp_path, addresses, 0, timeout=0.3) as member:
         asyncio.run(main(member.aio), debug=True)
         # The second member starts, so a leader can be elected.
@@ -371,7 +372,7 @@ def test_there_is_no_leader(tmp_path: Path) -> None:
             assert member.wait_ready(60)
             wait_until(lambda: "written" in member, "the cancelled write is applied")
             member.barrier(timeout=60)
-            assert list(member) == ["written"]
+            assert list(member) == ["old", "written"]
 
 
 @in_a_loop
