@@ -108,10 +108,10 @@ def test_a_large_value_is_written_once(tmp_path: Path, length: int) -> None:
         if len(encode(value)) > LARGE:
             assert len(command) < 100 and state == b""
             assert node.connection.execute("SELECT value FROM large_value").fetchall() == [(encode(value),)]
-            assert format_of(node.file) == 13
+            assert format_of(node.file) == 15
         else:
             assert encode(value) in command and state == encode(value)
-            assert format_of(node.file) == 12
+            assert format_of(node.file) == 14
         expected = node.everything()
     with open_rig(tmp_path, log_retain=100) as restarted:
         assert restarted.everything() == expected
@@ -271,7 +271,7 @@ def test_snapshots_and_backups_are_the_same_bytes(tmp_path: Path, monkeypatch: p
     """Snapshots, backups and digests don't depend on how a node stores large values, so older releases can read
     them."""
     snapshots = []
-    # The first node stores large values in rows of their own (format 13). The second never does (format 12).
+    # The first node stores large values in rows of their own (format 15). The second never does (format 14).
     for limit in (LARGE, 1 << 30):
         monkeypatch.setattr(large_values, "LARGE_BYTES", limit)
         with open_rig(tmp_path / f"n{limit}", log_retain=5) as node:
@@ -281,7 +281,7 @@ def test_snapshots_and_backups_are_the_same_bytes(tmp_path: Path, monkeypatch: p
             snapshots.append(snapshot.create(node.store.file.uri, tmp_path / f"snapshot{limit}"))
             digest = node.machine.digest()
             expected = node.content()
-        assert (snapshots[-1].format, format_of(node.file)) == (12, 13 if limit == LARGE else 12)
+        assert (snapshots[-1].format, format_of(node.file)) == (14, 15 if limit == LARGE else 14)
     first, second = snapshots
     assert first.path.read_bytes() == second.path.read_bytes()
     assert inspect(tmp_path / f"n{LARGE}").digest == inspect(tmp_path / f"n{1 << 30}").digest == digest
