@@ -22,9 +22,9 @@ from replidict.messages.client_messages import TIMEOUT_MAX
 from replidict.options import OPTION_TYPES, parse_duration, parse_size, warn_of_missing_unit
 from replidict.runtime.paths import expand_home
 from replidict.security.modes import security_for
-from replidict.security.secrets import Secret, read_secret, token_text
+from replidict.security.secrets import Secret, read_secret, token_text, why_not_read
 from replidict.security.tls import TLS
-from replidict.security.tokens import PREFIX, parse_token
+from replidict.security.tokens import parse_token
 lazy from replidict.api.replicated_dict import ReplicatedDict  # most commands start faster without it
 lazy from replidict.cli.local_node import LocalNode
 lazy from replidict.contrib.settings import ADAPTER_SETTINGS, settings_of, with_files
@@ -176,7 +176,7 @@ def _read_secret(file: Path) -> bytes:
     try:
         secret = read_secret(file)
     except OSError as error:
-        raise Failure(f"--secret-file: can't read the secret: {error}", DENIED) from error
+        raise Failure(f"--secret-file: {why_not_read(file, error)}", DENIED) from None
     if not secret:
         raise Failure(f"--secret-file: {file} is empty: it must contain the secret that all nodes share", DENIED)
     return secret
@@ -203,9 +203,7 @@ def _read_token(file: Path | None) -> str | None:
         try:
             text = token_text(file.read_bytes())
         except OSError as error:
-            if PREFIX in str(file):  # don't repeat it
-                raise Failure("--token-file takes the name of a file, not the token itself", DENIED) from None
-            raise Failure(f"--token-file: can't read the token: {error}", DENIED) from error
+            raise Failure(f"--token-file: {why_not_read(file, error)}", DENIED) from None
     try:
         parse_token(text)
     except ValueError:

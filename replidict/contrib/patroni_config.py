@@ -126,8 +126,8 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
             with tempfile.NamedTemporaryFile() as file, suppress(StorageError):
                 arguments.update(path=file.name, share=False)
                 open_dict(**arguments).close()
-        for path in (self.tls.cert, self.tls.key, self.tls.ca) if self.tls else ():
-            read_file(path, "tls")
+        for name in ("cert", "key", "ca") if self.tls else ():
+            read_file(getattr(self.tls, name), f"tls.{name}")
 
     def _common(self) -> dict[str, Any]:
         """Return the arguments that both members and clients take."""

@@ -3,10 +3,12 @@
 import hashlib
 import io
 import json
+import os
 from collections.abc import Sequence
 from pathlib import Path
 
 from replidict.errors import about_arguments
+from replidict.runtime.files import surely_exists
 
 type Secret = str | bytes | Sequence[str | bytes]
 """A secret, or a list of the current one and others that a node also accepts."""
@@ -68,6 +70,16 @@ def read_secret(file: Path) -> bytes:
         return io.TextIOWrapper(io.BytesIO(data), encoding="utf-8").read().strip().encode()
     except UnicodeDecodeError:
         return data.strip()
+
+
+def why_not_read(file: str | Path, error: OSError) -> str:
+    """Explain why a file with credentials can't be read. Only a file that exists is named, because the credentials
+    themselves may have been given in its place."""
+    if surely_exists(file):
+        return f"can't read {file}: {error.strerror}"
+    path = Path(os.path.abspath(file))
+    folder = next(filter(surely_exists, path.parents), path.anchor)
+    return f"can't read a file in {folder}: {error.strerror}. Give the path of a file, not its content"
 
 
 def token_text(saved: str | bytes) -> str:

@@ -12,6 +12,7 @@ from replidict.addresses import parse_ip
 from replidict.errors import SecurityError, about_arguments
 from replidict.runtime.paths import expand_home
 from replidict.runtime.symlinks import FollowedPath
+from replidict.security.secrets import why_not_read
 from replidict.text import brief
 
 type TlsContext = ssl.SSLContext
@@ -156,7 +157,10 @@ def mutual_context(tls: TLS, server: bool) -> ssl.SSLContext:
         try:
             open(path, "rb").close()
         except (OSError, TypeError) as error:
-            raise about_arguments(SecurityError(f"TLS({name}={path!r}): can't read it: {error}"), name) from error
+            message = f"TLS({name}={path!r}): can't read it: {error}"
+            if name == "key" and isinstance(error, OSError):
+                message = f"TLS(key=...): {why_not_read(path, error)}"
+            raise about_arguments(SecurityError(message), name) from None
     context = tls_context(server)
     flags = context.verify_flags | ssl.VERIFY_X509_PARTIAL_CHAIN  # `ca` may be an intermediate authority
     _configure(context, verify_mode=ssl.CERT_REQUIRED, verify_flags=flags)

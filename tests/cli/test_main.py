@@ -216,7 +216,7 @@ def test_the_error_for_an_unprotected_address_names_the_flags_itself() -> None:
     [
         (["status", "--node", "replidict:///data?connect={node}"], "either a directory or connect=, not both"),
         (["inspect", "replidict://?connect={node}"], "needs a URL with a directory"),
-        (["status", "--node", "{node}", "--token-file", "missing"], "--token-file: can't read the token"),
+        (["status", "--node", "{node}", "--token-file", "missing"], "--token-file: can't read a file"),
     ],
     ids=["a directory and connect", "connect for files", "no token file"],
 )

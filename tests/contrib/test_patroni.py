@@ -398,11 +398,11 @@ def test_a_member_a_client_and_patronictl_share_a_cluster(start, tmp_path, certi
         (MEMBER | {"secret": "short"}, "secret"),
         (MEMBER | {"secret": 123456789}, r"Expected `str \| array \| null`, got `int` - at `\$.secret`"),
         (MEMBER | {"secret": SECRET, "secret_file": "file"}, "not both"),
-        (MEMBER | {"secret_file": "missing"}, "can't read .*missing"),
+        (MEMBER | {"secret_file": "missing"}, "`secret_file`: can't read"),
         (MEMBER | {"options": {"hartbeat": 1}}, "no setting hartbeat"),
         (MEMBER | {"options": {"heartbeat": -1}}, "heartbeat"),
         ({"connect": ["localhost"]}, "host:port"),
-        ({"connect": "127.0.0.1:7000", "tls": {"cert": "missing", "key": "k", "ca": "c"}}, "can't read .*missing"),
+        ({"connect": "127.0.0.1:7000", "tls": {"cert": "missing", "key": "k", "ca": "c"}}, "`tls.cert`: can't read"),
     ],
 )
 def test_wrong_settings_are_explained(section, message):

@@ -411,6 +411,15 @@ URLS_WITH_CREDENTIALS = [
     "memory://bucket/dict?password=HIDDEN",
 ]
 
+IN_PLACE_OF_A_FILE = [
+    "keys --secret-file HIDDEN",
+    "keys --token-file HIDDEN",
+    "keys --cert public.pem --ca public.pem --cert-key HIDDEN",
+    "keys --node replidict://?connect=ADDRESS&secret_file=HIDDEN",
+    "keys --node replidict://?connect=ADDRESS&token_file=HIDDEN",
+    "serve --data new --bootstrap --addr 127.0.0.1:0 --http 127.0.0.1:0 --http-token-file HIDDEN",
+]
+
 FIRST_USE = {
     "Django": lambda cache: cache.get("key"),
     "cachelib": lambda cache: cache.get("key"),
@@ -447,9 +456,10 @@ def command_lines(command, words, url):
 
 @pytest.mark.slow
 def test_no_output_shows_credentials(tmp_path, monkeypatch, caplog):
-    """Each adapter and command gets credentials that the node refuses: in each place for them, in a mistyped URL, and
-    in place of each other argument. No error, error report or log has a part of them."""
+    """Each adapter and command gets credentials that the node refuses: in each place for them, in a mistyped URL, in
+    place of their file, and in place of each other argument. No error, error report or log has a part of them."""
     monkeypatch.chdir(tmp_path)
+    key = HIDDEN.rpartition("_")[2]  # a token's id is public
     outputs = {}
     with cluster(tmp_path, 1, secret=SECRET, options=QUICK, timeout=60) as (node,):
         address = node.status().address
@@ -468,9 +478,13 @@ def test_no_output_shows_credentials(tmp_path, monkeypatch, caplog):
                 outputs[*line] = run(address, *line, given=b"").output
         for variable in ("REPLIDICT_SECRET", "REPLIDICT_TOKEN", "REPLIDICT_TOKEN_FILE"):
             outputs[variable] = run(address, "keys", **{variable: HIDDEN}).output
+        Path("public.pem").touch()
+        for words in IN_PLACE_OF_A_FILE:
+            line = words.replace("ADDRESS", address).replace("HIDDEN", f"{key[:8]}/{key[8:]}").split()
+            outputs[words] = run(address, *line).output
+            assert f"can't read a file in {Path.cwd()}: No such file" in outputs[words]
         close_all()
     outputs["log"] = caplog.text
-    key = HIDDEN.rpartition("_")[2]  # a token's id is public
     assert not {place for place, text in outputs.items() if key[:6] in text or key[-6:] in text}
 
 
@@ -502,7 +516,7 @@ def test_adapters_with_one_file_share_a_dict_and_keep_their_timeouts(tmp_path):
             storage = ReplidictStorage(url + "50")
             cache = ReplidictCache(url + "50")
             other_cache = ReplidictCache(url + "40")
-            with pytest.raises(SecurityError, match=f"`{name}_file`: can't read {tmp_path}"):
+            with pytest.raises(SecurityError, match=f"`{name}_file`: can't read a file in {tmp_path}"):
                 cache.get("key")
             (tmp_path / name).write_text(text + "\n")
             assert storage.incr(name, 60) == cache.inc(name) == other_cache.get(name) == 1

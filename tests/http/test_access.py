@@ -257,7 +257,7 @@ def test_the_token_of_a_port_is_read_and_checked(tmp_path, monkeypatch):
         monkeypatch.setenv("REPLIDICT_HTTP_TOKEN", wrong)
         with pytest.raises(SecurityError, match="REPLIDICT_HTTP_TOKEN"):
             token_of(None)
-    with pytest.raises(SecurityError, match="no-such"):
+    with pytest.raises(SecurityError, match="--http-token-file: can't read a file"):
         token_of(tmp_path / "no-such")
 
 

@@ -22,5 +22,6 @@ from replidict.runtime.operating_system import signal_self as signal_self
 from replidict.runtime.operating_system import system_timeout as system_timeout
 from replidict.security.secrets import read_secret as read_secret
 from replidict.security.secrets import token_text as token_text
+from replidict.security.secrets import why_not_read as why_not_read
 from replidict.storage.archive.urls import without_credentials as without_credentials
 from replidict.text import printable as printable
