@@ -39,7 +39,7 @@ from celery.exceptions import ImproperlyConfigured
 from celery.schedules import crontab, solar
 
 from replidict import ClosedError, EncodingError, ReplicatedDict, ReplidictError, SecurityError, StorageError
-from replidict.api.for_adapters.settings import signal_self, wall_times
+from replidict.api.for_adapters.settings import signal_self, wall_times, without_credentials
 from replidict.contrib.celery.site import PREFIX, URL_SETTINGS, logger, prefix_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import completed, opener, token_has_ended
@@ -387,11 +387,14 @@ def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
         given = dict(setting)
         location = given.pop("path", None)
         arguments = HiddenArguments(with_files(settings_of(location, given, ("prefix", "ttl"))))
-    if is_url(location) and (urlsplit(location).netloc or has_credentials_in_query(location)):
-        raise ImproperlyConfigured(
-            "`celery report` would show the credentials in the URL of beat_replidict. Give secret_file= or "
-            'token_file=, or use a dict such as {"path": URL, "secret": ...}'
-        )
+        url_shows_credentials = is_url(location) and (urlsplit(location).netloc or has_credentials_in_query(location))
+        archive = str(given.get("archive")) if app.conf.get("beat_replidict") else ""  # the broker masks its own
+        if url_shows_credentials or without_credentials(archive) != archive:
+            raise ImproperlyConfigured(
+                "`celery report` would show the credentials in beat_replidict. Give secret_file= or token_file=, or "
+                'use a dict such as {"path": URL, "secret": ...}. Let the driver of an archive find its credentials in '
+                "the environment"
+            )
     prefix = arguments.pop("prefix", f"{PREFIX}{app.main or 'default'}/")
     ttl = arguments.pop("ttl", 10.0)
     if not isinstance(prefix, str):

@@ -657,8 +657,9 @@ def test_only_the_broker_takes_credentials_in_its_query(option):
     assert "hunter2" not in app.bugreport()
     with pytest.raises(ImproperlyConfigured, match=r"secret_file=.* replidict://secret:VALUE@/"):
         ReplidictBackend(app, url=url)
-    for each in (url, "replidict://secret:hunter2@/?connect=db-a:7000"):
-        with pytest.raises(ImproperlyConfigured, match="URL of beat_replidict"):
+    with_archive = {"path": "beat", "archive": "memory://ann:hunter2@bucket/dict"}
+    for each in (url, "replidict://secret:hunter2@/?connect=db-a:7000", with_archive):
+        with pytest.raises(ImproperlyConfigured, match="credentials in beat_replidict"):
             Scheduler(app_for(url, beat_replidict=each))
 
 
