@@ -291,6 +291,23 @@ def test_a_key_may_be_the_name_of_its_column(row, ending):
     assert list(read(ending.join(["id,value", "HU,7", row, "IE,8"]), "id")) == ["HU", row[:2], "IE"]
 
 
+@pytest.mark.parametrize(
+    "rows",
+    [["ID,Name", "HU,Hungary", "ID,Indonesia"], ["id,value", "af,Afrikaans", "smn,Inari Sami", "id,Indonesian"]],
+    ids=["countries", "languages"],
+)
+def test_id_is_a_code_in_a_list_of_codes(rows):
+    """The row of Indonesia is data even if its key is spelled like the name of its column."""
+    assert list(read("\n".join(rows), "id")) == [row.partition(",")[0] for row in rows[1:]]
+
+
+@pytest.mark.parametrize("data", ["id,price\n17,3\nid,stock\n18,400\n", "id,name\nHU,Hungary\nid,Name\nIE,Ireland\n"])
+def test_id_may_still_begin_a_second_header(data):
+    """Numbers are not codes, and a list of codes is refused, too, at a row that has most of the header's names."""
+    with pytest.raises(InvalidFile, match="line 3: this line looks like a header"):
+        read(data, "id")
+
+
 def test_a_byte_order_mark_within_a_cell_stays():
     """A byte order mark inside a quoted cell is kept. Only one at the start of a row can come from an appended file."""
     assert read('sku,a\nk,"x\n\ufeffy"\n') == {"k": {"a": "x\n\ufeffy"}}
