@@ -319,6 +319,14 @@ def test_a_space_within_a_name_says_nothing_of_the_cells():
     assert read('sku,"price, net"\na, 3\n') == {"a": {"price, net": " 3"}}
 
 
+@pytest.mark.parametrize("row", ["17,ann,hunter", "ann,hunter2", "ann@example.org,hunter", "PASSWORD=hunter"])
+def test_a_row_of_data_is_not_listed_as_the_columns(row):
+    """Databases export tables without a header by default, and a value may be a secret."""
+    with pytest.raises(InvalidFile, match="no column 'sku': line 2 must name the columns") as caught:
+        read(f"\n{row}\n{row}\n")
+    assert "hunter" not in str(caught.value)
+
+
 def test_a_file_may_have_only_keys():
     """If a CSV file has only the key column, each key gets an empty dict."""
     assert read("sku\na\nb\n") == {"a": {}, "b": {}}
