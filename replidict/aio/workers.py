@@ -124,7 +124,6 @@ class Worker(BaseWorker):
         assert isinstance(waiter, TaskWaiter) and task is not None
         running_in.set(self)
         try:
-            await asyncio.sleep(0)  # an eager task would run before the program has got this worker
             while not task.cancelling():
                 job = await waiter.run(self._next_job(slot))
                 if job is None:
@@ -141,6 +140,9 @@ class Worker(BaseWorker):
     async def _run_job(self, slot: Slot, parent: asyncio.Task[None], job: AbstractAsyncContextManager[object]) -> None:
         """Run a job in its own task. A `CancelledError` is the job's failure, unless the slot's task, `parent`, is
         being cancelled."""
+        # An eager task would run before the program has got this worker. And what a signal handler raises in it would
+        # reach the slot's task, instead of the event loop.
+        await asyncio.sleep(0)
         try:
             async with job:
                 with self._supervise_call(slot, job):

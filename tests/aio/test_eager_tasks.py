@@ -1,6 +1,8 @@
 """The package's tasks also work in an event loop whose tasks begin at once, as with `asyncio.eager_task_factory`."""
 
 import asyncio
+import signal
+import sys
 
 import pytest
 
@@ -53,6 +55,27 @@ async def test_a_handler_can_stop_its_worker_at_once(d):
 
     async with jobs.worker(handle) as worker:
         await until(lambda: handled == ["first"], "the job is handled")
+
+
+def test_a_signal_ends_the_program_during_the_first_step_of_a_job(d):
+    """What the signal's handler raises reaches the event loop, and doesn't only end the worker."""
+
+    async def handle(job):
+        signal.raise_signal(signal.SIGTERM)
+
+    async def main():
+        make_tasks_eager()
+        jobs = d.aio.queue("jobs/")
+        await jobs.put("first")
+        async with jobs.worker(handle) as worker:
+            await until(lambda: worker._task.done(), "the worker has ended")
+
+    previous = signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    try:
+        with pytest.raises(SystemExit):
+            asyncio.run(main())
+    finally:
+        signal.signal(signal.SIGTERM, previous)
 
 
 @pytest.mark.slow
