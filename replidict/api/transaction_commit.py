@@ -9,6 +9,9 @@ from replidict.calls.operations import fenced, increment_of, with_sums, write_if
 from replidict.calls.value_codec import ValueCodec
 from replidict.errors import TooLarge, TransactionConflict
 from replidict.fsm import commands as cmd
+from replidict.fsm.access.rights import Access
+from replidict.fsm.access.touches import key_touch
+from replidict.fsm.access.work import BATCH_WORK, work_of
 from replidict.fsm.key_range import KeyRange
 from replidict.fsm.values.codec import decode_key
 from replidict.fsm.values.equality import canonical_key
@@ -55,6 +58,19 @@ class Commit:
     def increment(self, key: Hashable, by: Any, default: Any = 0) -> None:
         """Add a write that adds to a number. Raises `TypeError` if `by` or `default` is not a number."""
         self.writes.append(increment_of(self._keyspace.encode(key), by, default, self._options))
+
+    def add_missing_deletes(self, deletes: list[cmd.Delete], access: Access | None) -> None:
+        """Add the deletes of keys that the checks show to be absent, so that an undo finds them in the log. They are
+        left out if they would get the command refused: then they couldn't have revoked present keys either."""
+        needed = self.writes
+        self.writes = [*(each for each in deletes if access is None or access.allows(key_touch(each.key))), *needed]
+        try:
+            operation, _ = self.operation()
+        except TooLarge:
+            self.writes = needed
+        else:
+            if access is not None and work_of(operation) > BATCH_WORK:
+                self.writes = needed
 
     def send(self, waiter: Waiter, seconds: float, fence: tuple[str, int] | None = None) -> Steps[int]:
         """Send the command and wait up to `seconds` for its result. If `fence` is given, the command is applied only if

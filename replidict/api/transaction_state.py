@@ -453,8 +453,7 @@ class TransactionState:
             # A key that was read as part of a listing has no check of its own yet.
             checks_of_expiries = [(key, revision) for (key, _, _), revision in expiries.items()]
             commit.checks = [*dict.fromkeys(commit.checks + checks_of_expiries)]
-        commit.writes = [*self.jobs, *(each for key, each in self.missing_deletes.items() if key not in self.writes)]
-        commit.writes += [operation for own in self.writes.values() for operation in own.operations]
+        commit.writes = [*self.jobs, *(operation for own in self.writes.values() for operation in own.operations)]
         commit.writes += [*self.cancels, *map(cmd.Enqueue, self._uncancelled_entries())]
         for own in self.writes.values():
             if isinstance(own, Increments):
@@ -513,7 +512,11 @@ class TransactionState:
                 for prefix in is_queue:  # create the queues and streams that don't exist yet
                     yield from ensure_stream_or_queue(waiter, prefix, is_queue[prefix], seconds)
                 before_send(self)
-                self.revision = yield from self.command().send(waiter, seconds, fence)
+                commit = self.command()
+                if self.missing_deletes:
+                    deletes = [each for key, each in self.missing_deletes.items() if key not in self.writes]
+                    commit.add_missing_deletes(deletes, self.copy.access)
+                self.revision = yield from commit.send(waiter, seconds, fence)
             else:
                 self.revision = reads.revision
                 if outer is not None:

@@ -345,6 +345,16 @@ def test_calls_about_the_cluster(connect):
     asyncio.run(try_all())
 
 
+def test_deleting_missing_keys_gets_no_transaction_refused(connect):
+    """They need no right to write, and don't count as writes towards a token's limit."""
+    d = blocking(connect(read="flags/", write="own/"))
+    for missing in (["flags/missing"], [f"own/missing/{number}" for number in range(3001)]):
+        with d.transaction() as t:
+            t.get_many(missing)
+            t["own/removed"] = t.delete_many(missing)
+        assert d.pop("own/removed") == 0
+
+
 def test_workers_with_a_token_pass_jobs_on_and_record_errors(node, connect):
     """With a token for only the queue's prefix, a worker that can't decode a job passes it on to one that can, and that
     worker's error is recorded with the job."""

@@ -427,6 +427,15 @@ def test_a_delete_of_a_missing_key_is_found_before_a_snapshot_of_the_same_revisi
         d.revert(now(1), until=now(2))
 
 
+def test_the_delete_of_a_missing_key_makes_no_transaction_too_large(tmp_path):
+    """Only a transaction's sole write may have a value that is larger than a command."""
+    with ReplicatedDict(tmp_path / "d", options=replace(QUICK, max_command_bytes=100_000)) as d:
+        with d.transaction() as t:
+            t.delete("draft")
+            t["report"] = bytes(200_000)
+        assert len(d["report"]) == 200_000
+
+
 def test_renewing_a_missing_key_is_no_revocation(d, now):
     """That holds for `expire` on the dict, and in a transaction."""
     d["session"] = 1
