@@ -514,6 +514,21 @@ def test_readers_get_the_latest_part_while_the_old_cluster_runs(archive, node, m
     assert "stop it and move its folder away" in caplog.text  # deleting it could lose writes
 
 
+@pytest.mark.parametrize("other_id", ["0" * 32, "f" * 32])
+def test_a_part_with_the_same_number_causes_no_snapshot(archive, node, other_id):
+    """A restore refuses those two parts anyway, whichever of them is listed last."""
+    other = Node(other_id)
+    other.uploader(archive).upload(other.write())
+    other_files = dict(archive.files)
+    archive.files.clear()
+    running = node.uploader(archive)
+    running.upload(node.write())
+    archive.files.update(other_files)
+    before = dict(archive.files)
+    running.tidy()
+    assert archive.files == before
+
+
 def test_a_cluster_created_over_an_unmounted_folder_does_not_hide_the_lost_one(archive, node, monkeypatch):
     """A new cluster starts uploading while the archive's disk is unmounted, and continues after it is mounted again.
     Readers then get an error that names both clusters' folders, until a restored cluster begins a later one."""
