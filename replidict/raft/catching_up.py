@@ -12,6 +12,7 @@ class ProgressMarks:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._term = engine.state.term
+        self._log_end = engine.log.last_index  # when the term began. Later entries, such as ticks, never end.
         self._furthest: dict[str, tuple[int, int]] = {}  # a log index and the bytes of a snapshot, by receiver
         self._was_in_background = False
         self._is_retry = False  # whether the work on a snapshot has ended, and nothing has advanced since
@@ -21,6 +22,7 @@ class ProgressMarks:
         engine = self._engine
         if engine.state.term != self._term:  # a new leader begins its snapshots anew
             self._term = engine.state.term
+            self._log_end = engine.log.last_index
             self._furthest.clear()
         has_advanced = False
         for receiver, mark in self._marks().items():
@@ -36,8 +38,10 @@ class ProgressMarks:
     def _marks(self) -> dict[str, tuple[int, int]]:
         state = self._engine.state
         if state.is_leader:
-            peers = state.peers.items()
-            return {name: (peer.progress.match_index, peer.progress.snapshot_acked) for name, peer in peers}
+            return {
+                name: (min(peer.progress.match_index, self._log_end), peer.progress.snapshot_acked)
+                for name, peer in state.peers.items()
+            }
         received_bytes, _ = self._engine.snapshots.received or (0, 0)
         return {state.address: (state.last_applied, received_bytes)}
 

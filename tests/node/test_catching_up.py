@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from replidict import NotCommitted, ReadTimeout, ReplicatedDict
+from replidict.node import cluster_clock
 from replidict.raft import install_snapshot
 from replidict.raft.catching_up import ProgressMarks
 from tests.support.clusters import (
@@ -142,11 +143,31 @@ def test_calls_wait_while_a_restored_node_sends_the_dict(tmp_path, is_slow):
         check_calls_outlast_the_timeout(d, is_slow)
 
 
+@pytest.mark.slow
+def test_the_ticks_of_a_waiting_cluster_are_no_progress(tmp_path, monkeypatch):
+    """A restored node sends them to its peers for as long as it lacks a majority, so no write would ever time out."""
+    monkeypatch.setattr(cluster_clock, "EVERY_MS", 20)
+    addresses = free_addresses(5)
+    with ReplicatedDict(tmp_path / "earlier") as earlier:
+        earlier.set("session", 1, ttl=3600)
+        earlier.backup(tmp_path / "backup")
+    ReplicatedDict.restore(tmp_path / "backup", tmp_path / "n0", address=addresses[0])
+    with (
+        ThreadPoolExecutor() as pool,
+        open_member(tmp_path, addresses, 1, options=OPTIONS, timeout=60) as peer,
+        open_member(tmp_path, addresses, 0, options=OPTIONS, timeout=60) as restored,
+    ):
+        for d in (restored, peer):
+            assert peer["session"] == 1
+            set_timeout(d, 0.5)
+            assert isinstance(pool.submit(d.set, "colour", "red").exception(30), NotCommitted)
+
+
 def test_only_a_transfer_that_gets_further_is_progress():
     """Log entries count like a snapshot. A snapshot that fails again and again must not make a call wait for ever."""
     state = SimpleNamespace(term=1, is_leader=False, address="a:1", last_applied=0)
     snapshots = SimpleNamespace(received=None, is_in_background=False)
-    marks = ProgressMarks(SimpleNamespace(state=state, snapshots=snapshots))
+    marks = ProgressMarks(SimpleNamespace(state=state, snapshots=snapshots, log=SimpleNamespace(last_index=0)))
 
     def is_progress(received=None, is_checking=False):
         snapshots.received = None if received is None else (received, 100)
