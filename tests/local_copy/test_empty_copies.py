@@ -3,12 +3,14 @@
 import asyncio
 import shutil
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from inspect import isawaitable
 
 import pytest
 
-from replidict import NotCommitted, ReadTimeout, ReplidictError, aio
+from replidict import NotCommitted, ReadTimeout, ReplicatedDict, ReplidictError, aio
+from replidict.contrib.entries import TimedEntries
 from replidict.contrib.prometheus import Collector
 from replidict.local_copy import dict_copy
 from tests.support import command
@@ -109,6 +111,8 @@ READS = {
     "stream, read": lambda d: d.stream("a/log/").read(),
     "stream, len": lambda d: len(d.stream("a/log/")),
     "stream, last": lambda d: d.stream("a/log/").last,
+    "a cache's entry": lambda d: TimedEntries(d).read(["a/k"]),
+    "a cache's listing": lambda d: TimedEntries(d).listing("a/", linearizable=False),
     "the node's own thread": in_own_thread,
     "aio, in": lambda d: "a/k" in d.aio,
     "aio, len": lambda d: d.aio.read(len, d.aio),
@@ -217,6 +221,33 @@ def test_locks_watches_and_leaders_wait_in_the_background(tmp_path, kind):
         assert watch.next(60).events[0].value == 1
         wait_until(lambda: heard and has_led.is_set(), "the listener and the leader have begun")
         assert [event.value for event in heard] == [1]
+
+
+@pytest.mark.slow
+def test_a_program_without_a_connection_still_waits_for_data(tmp_path):
+    """A connected program keeps leaving a node that has no leader. Its errors must not depend on that moment."""
+    with cluster(tmp_path, options=QUICK, timeout=60) as nodes:
+        addresses = [node.status().address for node in nodes]
+    with open_member(tmp_path, addresses, 0, options=QUICK) as node, ReplicatedDict.connect(addresses[0]) as d:
+        node.close()
+        wait_until(lambda: not copy_of(d).link.accepted, "the connection is lost")
+        set_timeout(d, SHORT)
+        with pytest.raises(ReadTimeout, match="is running and reachable"):
+            d.get("a/k")
+        d.on_change(print).close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["attached", "attached-none"])
+def test_a_shared_program_watches_from_the_revision_of_its_cluster(tmp_path, kind, monkeypatch):
+    """From revision 0, it would get old changes as new ones, or `HistoryLost`."""
+    monkeypatch.setattr(dict_copy, "LEADER_WAIT", 60.0)
+    with node_without_data(tmp_path, "lost its disk", kind) as (d, start_others), ThreadPoolExecutor() as pool:
+        opening = pool.submit(d.watch, "a/k")
+        start_others()
+        with opening.result() as watch:
+            d["a/k"] = 2
+            assert [event.value for event in watch.next(60).events] == [2]
 
 
 @pytest.mark.parametrize("share", [False, pytest.param(True, marks=pytest.mark.slow)])
