@@ -160,7 +160,8 @@ def mutual_context(tls: TLS, server: bool) -> ssl.SSLContext:
             message = f"TLS({name}={path!r}): can't read it: {error}"
             if name == "key" and isinstance(error, OSError):
                 message = f"TLS(key=...): {why_not_read(path, error)}"
-            raise about_arguments(SecurityError(message), name) from None
+                del error.filename  # a traceback would show it
+            raise about_arguments(SecurityError(message), name) from error
     context = tls_context(server)
     flags = context.verify_flags | ssl.VERIFY_X509_PARTIAL_CHAIN  # `ca` may be an intermediate authority
     _configure(context, verify_mode=ssl.CERT_REQUIRED, verify_flags=flags)

@@ -99,12 +99,17 @@ def test_secrets_stay_out_of_reprs() -> None:
 
 @pytest.mark.parametrize("which", ["cert", "key", "ca"])
 def test_bad_files_are_named(which: str, certificates: Certificates, tmp_path: Path) -> None:
-    """If a certificate file is missing, a directory or not in PEM format, the error names it."""
+    """If a certificate file is missing, a directory or not in PEM format, the error names it. The name of a missing
+    key is not shown, because it may be the key itself."""
     (tmp_path / "garbage").write_text("-----BEGIN CERTIFICATE-----\nno\n-----END CERTIFICATE-----\n")
     for path in (tmp_path, tmp_path / "missing", tmp_path / "garbage"):
         changed: dict[str, Any] = {which: path}
-        with pytest.raises(SecurityError, match=rf"{which}=.*{path.name}"):
+        with pytest.raises(SecurityError, match=f"{which}=") as caught:
             security_for("127.0.0.1:7000", replace(certificates.good, **changed), None, False)
+        if (which, path.name) == ("key", "missing"):
+            assert str(path) not in f"{caught.value} {caught.value.__cause__}"
+        else:
+            assert path.name in str(caught.value)
 
 
 def test_key_of_another_certificate(certificates: Certificates) -> None:
