@@ -219,6 +219,9 @@ def import_file(
             raise Failure(f"{name}: {error}. Nothing was changed") from error
         except sqlite3.Error as error:
             raise Failure(f"{name}: can't check it in TMPDIR: {error}. Nothing was changed") from error
+        except OSError as error:
+            why = error.strerror or error
+            raise Failure(f"{name}: can't read it, or check it in TMPDIR: {why}. Nothing was changed") from error
         with connect() as client, unknown_if_interrupted(client):
             _check_on_node(client, checked)
             with node.open_dict() as d, reporting_evictions(d, "import", checked.has_key_under, node.timeout):

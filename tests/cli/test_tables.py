@@ -2,6 +2,7 @@
 
 import csv
 import dbm.dumb
+import errno
 import glob
 import io
 import json
@@ -15,6 +16,7 @@ import sys
 import tracemalloc
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import diskcache
 import pytest
@@ -400,6 +402,13 @@ def test_a_csv_file_is_imported_whole_or_not_at_all(node):
     assert not node.snapshot(linearizable=True)
     done = run(node, "import", "-", "--format=csv", "--key", "sku", given=f"Prices\n{CLEAN}".encode())
     assert "the header is on line 2" in done.stderr and node.snapshot(linearizable=True) == ROWS
+
+
+def test_a_full_temporary_folder_is_named(node, monkeypatch):
+    """Rows with numbers wait in a temporary file. Without its place, the error would seem to be about the dict."""
+    monkeypatch.setattr("tempfile.TemporaryFile", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    refused = run(node, "import", "-", "--format=csv", "--key=sku", given=b",sku,text\n0,a," + b"x" * 100_000)
+    assert "TMPDIR: No space left on device. Nothing was changed" in refused.stderr
 
 
 @pytest.mark.parametrize("encoding", ["cp1252", "utf-8-sig", "utf-16"])
