@@ -6,6 +6,7 @@ import io
 import logging
 import os
 import re
+import shutil
 import subprocess
 import sys
 from contextlib import ExitStack, redirect_stdout
@@ -135,9 +136,10 @@ def test_the_blocks_of_the_readme_work_in_order_in_one_folder(tmp_path: Path, mo
         wait_until(lambda: has_all(0), "the first has printed again")
         assert dicts_of(0)[0][1] != last_seen
 
-        # The opening example takes the place of node 0.
+        # The opening example takes the place of node 0, which has lost its disk.
         restarted.kill()
         restarted.wait()
+        shutil.rmtree("data0")
         assert subprocess.check_output([sys.executable, "-c", opening], text=True) == "red\nred\n"
     run_examples(README, "README.md")
 
