@@ -262,12 +262,14 @@ def test_a_time_after_the_end_of_a_lagging_archive_is_refused(now, tmp_path, mon
         d["old"] = 1
         with standing_still(d):
             lagging = Archive(shutil.copytree(tmp_path / "d", tmp_path / "copy"))
+        read_too_early = now(moment)
         d["not uploaded"] = 1
         complete = now(moment)
         wall_clock.return_value += 10
         d["mistake"] = 1
-        with pytest.raises(ValueError, match=r"ends at revision 1, .* archive\.at\(1\) to go back that far"):
-            d.revert(lagging.at(moment))
+        for past in (lagging.at(moment), read_too_early):
+            with pytest.raises(ValueError, match=r"ends at revision 1, .* archive\.at\(1\) to go back that far"):
+                d.revert(past)
         assert d.revert(complete) == (0, 0, 1) and d == {"old": 1, "not uploaded": 1}
 
 

@@ -18,7 +18,7 @@ from replidict.api.internals import core_of
 from replidict.calls.answers import ask_query
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import decode_key, encode_key
-from replidict.local_copy.calls import Prepared
+from replidict.local_copy.calls import NOTHING, Prepared
 from replidict.local_copy.waiting import Waiter
 from replidict.runtime.progress import no_progress
 from replidict.storage.archive.node_files import automatic_name
@@ -442,6 +442,14 @@ def test_renewing_a_missing_key_is_no_revocation(d, now):
     d.clear()
     d.expire("session", 60)
     beside_a_write(lambda t: t.expire("session", 60))(d)
+    assert d.revert(now(1), until=now(2)) == (1, 0, 0)
+
+
+def test_a_write_that_only_waits_is_no_revocation(d, now):
+    """It has the form of a removal of the key None."""
+    d[None] = 1
+    d.clear()
+    core_of(d).run(Waiter.write, NOTHING, 60)
     assert d.revert(now(1), until=now(2)) == (1, 0, 0)
 
 

@@ -514,6 +514,22 @@ def test_readers_get_the_latest_part_while_the_old_cluster_runs(archive, node, m
     assert "stop it and move its folder away" in caplog.text  # deleting it could lose writes
 
 
+def test_an_idle_cluster_whose_clock_is_behind_waits_with_its_snapshot(archive, node):
+    """Until its clock has passed the beginning of the newer part, a snapshot would show no overlap."""
+    running = node.uploader(archive)
+    running.upload(node.write())
+    restored = Node(node.identity, "2" * 32, node.log, revision=10**15)
+    restored.time = node.time + 60
+    restored.uploader(archive).upload(restored.write())
+    count_before = len(archive.files)
+    added = []
+    for _ in range(3):
+        running.tidy()
+        added.append(len(archive.files) - count_before)
+        node.time += 100
+    assert added == [0, 1, 1]
+
+
 @pytest.mark.parametrize("other_id", ["0" * 32, "f" * 32])
 def test_a_part_with_the_same_number_causes_no_snapshot(archive, node, other_id):
     """A restore refuses those two parts anyway, whichever of them is listed last."""
