@@ -219,6 +219,16 @@ def test_a_loop_over_as_completed_may_end_at_any_failure(tmp_path: Path) -> None
             futures.clear()
 
 
+def test_a_failure_outside_a_set_covers_no_earlier_future_in_one(tmp_path: Path) -> None:
+    """A program may keep its pending futures in a set, and handle the failure of an unrelated write."""
+    d = ReplicatedDict[Any, Any](tmp_path, options=QUICK)
+    pending = {submit_too_much(d)}
+    assert submit_too_much(d).exception()
+    pending.clear()
+    with pytest.raises(ReplidictError, match="nobody has examined"):
+        d.close()
+
+
 @pytest.mark.parametrize("unheard", ["earlier", "earlier and dropped", "later", "other thread"])
 def test_a_handled_failure_covers_only_the_rest_of_its_batch(tmp_path: Path, unheard: str) -> None:
     """`close` still raises for a write from before it, from after it was handled, or from another thread."""
