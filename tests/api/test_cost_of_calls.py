@@ -173,6 +173,14 @@ async def single_keys(m, n):
     m.pop(key)
     m.set_many({key: n}, ttl=600)
     m.delete_many([key])
+    m.add(key, [n])
+    m.get_many([key, f"absent/{n}"])
+    with m.edit(key) as numbers:
+        numbers.append(n)
+    m.transform(key, tuple)
+    m.expire(key, 600)
+    m.ttl(key)
+    m.delete(key)
 
 
 async def pages(m, n):

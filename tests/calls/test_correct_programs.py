@@ -69,7 +69,6 @@ KEEPING = [
     "y, z = READ, READ; CHANGE(y); M['list'] = y + z; M['dict'] = M['dict']",
     "y = M['dict']; CHANGE(y['list']); M['other'] = y",
     "y = M['dict']['list']; CHANGE(y); M['other'] = {'copy': y}",
-    "y = M['list']; CHANGE(y); seen.append(y)",
     "CHANGE(OTHER)",
     "CHANGE(OTHER); CHANGE(OTHER)",
     "x.append(len(READ))",
@@ -88,6 +87,9 @@ KEEPING = [
     "M[names[1]] -= first(1, READ)",
     "with suppress(TypeError): M['n'] += None\nM['n'] = 1; M['n'] = 2",
 ]
+
+KEEPING_A_COPY = "y = M['list']; CHANGE(y); seen.append(y)"
+"""Only a transaction refuses this."""
 
 EDITS = [
     "CHANGE(y)",
@@ -171,7 +173,7 @@ def random_statement(rng):
     if kind == "edit":
         return fill("with d.edit('list') as y:\n BODY", expand(rng, rng.choice(EDITS), "d"))
     if kind == "plain":
-        return expand(rng, rng.choice(KEEPING), "d")
+        return expand(rng, rng.choice([*KEEPING, KEEPING_A_COPY]), "d")
     return fill("with d.transaction() as t:\n BODY\n t['n'] += 1", expand(rng, rng.choice(KEEPING), "t"))
 
 

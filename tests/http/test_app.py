@@ -19,7 +19,7 @@ from replidict.fsm.values.codec import encode, encode_key
 from replidict.http import app as app_module
 from replidict.http.app import METHODS, ROUTES, asgi
 from replidict.http.problems import PROBLEMS, problem_of
-from tests.support.clusters import Dict, free_addresses, open_member, wait_until
+from tests.support.clusters import Dict, cluster, wait_until
 from tests.support.http import BASE, app_of, assert_problem, client_of, path_of
 from tests.support.http import client as client
 
@@ -487,13 +487,15 @@ def test_probes(d: Dict, client: TestClient) -> None:
 def test_without_a_quorum(tmp_path: Path) -> None:
     """Without a majority, requests that need one fail within their timeout, with 503 and Retry-After. Local reads and
     health checks still work."""
-    addresses = free_addresses(2)
-    with open_member(tmp_path, addresses, 0) as d, client_of(d) as client:
+    with cluster(tmp_path, 2) as (d, other), client_of(d) as client:
+        d["old"] = 1
+        other.close()
+        wait_until(lambda: d.status().leader is None, "the node has lost its leader")
         for method, path, name in (
             ("PUT", "/kv/k?timeout=0.1", "not-committed"),
             ("DELETE", "/kv/k?timeout=0", "not-committed"),
             ("GET", "/kv/k?consistency=linearizable&timeout=0.1", "read-timeout"),
-            ("GET", "/kv/k?max_staleness=1&timeout=0.1", "read-timeout"),
+            ("GET", "/kv/k?max_staleness=0.001&timeout=0.1", "read-timeout"),
             ("GET", "/kv?consistency=linearizable&timeout=0.1", "read-timeout"),
             ("GET", "/readyz", "not-ready"),
         ):
@@ -502,7 +504,7 @@ def test_without_a_quorum(tmp_path: Path) -> None:
             assert response.headers["Retry-After"] == "1"
         assert client.get("/kv/k").status_code == 404
         assert client.get("/healthz").status_code == 200
-        assert client.get("/kv").json() == {"keys": [], "next": None}
+        assert client.get("/kv").json() == {"keys": ["old"], "next": None}
 
 
 def test_every_error_has_its_answer() -> None:

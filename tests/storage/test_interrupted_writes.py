@@ -220,10 +220,10 @@ def test_a_failed_step_takes_nothing_from_what_has_gathered(base: Path) -> None:
 @pytest.mark.usefixtures("cached_checksums")
 @pytest.mark.parametrize("kind", ERRORS)
 def test_an_error_at_any_statement_of_an_install(base: Path, kind: str) -> None:
-    """If any statement fails while a snapshot is installed, the file contains either the old state (in format 12) or
-    the whole snapshot (in format 14).
+    """If any statement fails while a snapshot is installed, the file contains either the old state (in format 14) or
+    the whole snapshot (in format 16).
     """
-    source = raise_feature_level(Rig(base / "source"), 8)
+    source = raise_feature_level(Rig(base / "source"), 9)
     for number in range(30):
         source.put(f"new{number}", number)
     source.store.flush()
@@ -244,7 +244,7 @@ def test_an_error_at_any_statement_of_an_install(base: Path, kind: str) -> None:
         failed_statement = connection.struck
         connection.at = None
         rig.close()
-        assert (content_after_restart(path), format_of(path / FILE_NAME)) in (({"old": 1}, 12), (new, 14)), (
+        assert (content_after_restart(path), format_of(path / FILE_NAME)) in (({"old": 1}, 14), (new, 16)), (
             failed_statement
         )
         shutil.rmtree(path)
