@@ -14,6 +14,8 @@ from replidict import Archive, Options, RemovedError, ReplicatedDict, StorageErr
 from replidict.cli.main import main
 from replidict.errors import DamagedStorageError
 from replidict.node import local_history
+from replidict.node.repair.files import REPAIR, MemberFacts, RepairRecord, write_record
+from replidict.node.repair.steps import Repair
 from replidict.storage.archive import upload
 from replidict.storage.directory import supersede
 from tests.support.clusters import QUICK, free_addresses, standing_still, wait_until
@@ -213,6 +215,17 @@ def test_opening_after_a_power_cut(work, code):
             with d:
                 write_up_to(d, LAST + 3)
             assert values_in(work / "node")[-4:] == [*range(LAST, LAST + 4)], error.where
+
+
+@each_error
+def test_opening_beside_the_record_of_a_repair(work, code):
+    """The record may have outlived its node, which `replidict recover` has replaced. The new one is never set aside."""
+    node = work / "crashed"
+    old_node = MemberFacts("cluster", "", "old", "old:1", [])
+    write_record(node / REPAIR, RepairRecord("moving", old_node, "new", 0, "a checksum", 0, 0, "damaged"))
+    for error in errors_in_turn(work, code, "crashed"):
+        with failing_with_cause(error):
+            assert Repair.resume(node) is None, error.where
 
 
 @each_error
