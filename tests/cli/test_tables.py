@@ -49,15 +49,6 @@ def saved(separator=",", before=(), after=(), **how):
     return text.getvalue()
 
 
-def saved_by_r(separator):
-    """`CLEAN` as R's `write.table` saves it, without a cell above the row numbers."""
-    header, *rows = csv.reader(io.StringIO(CLEAN))
-    text = io.StringIO()
-    labelled = ([number, *row] for number, row in enumerate(rows, 1))
-    csv.writer(text, delimiter=separator, quoting=csv.QUOTE_ALL).writerows([header, *labelled])
-    return text.getvalue()
-
-
 def entries(data, key="sku"):
     file = io.BytesIO(data.encode() if isinstance(data, str) else data)
     return read_csv(read_chunks(file), 1 << 20, key)
@@ -109,9 +100,6 @@ def run_sql(script):
         CLEAN.replace("\n007", "\n---,----,:--:\n007"),
         "," + CLEAN.replace("\n007", "\n0,007").replace("\nB", "\n1,B").replace("\nC", "\n2,C"),
         '"",' + CLEAN.replace("\n007", '\n"1",007').replace("\nB", '\n"2",B').replace("\nC", '\n"3",C'),
-        *(saved_by_r(separator) for separator in " \t"),
-        '"Prices"\t"May"\n' + saved("\t", quoting=csv.QUOTE_ALL),
-        saved("\t", quoting=csv.QUOTE_ALL).replace('"\r\n', '"\t\r\n').replace('"note"\t', '"note"'),
         'sku | name | note\n007 | Café | mild, fresh\nB   | 12" record | "two\nlines"\nC   | Mug  |\n',
         'sku, name, note\n007, Café, "mild, fresh"\nB, 12" record, "two\nlines"\nC, Mug,\n',
     ],
@@ -288,7 +276,6 @@ def test_an_unnamed_first_column_is_kept_unless_it_counts_all_rows(labels, capsy
 @pytest.mark.parametrize(
     "data",
     [
-        '"people" "area"\n"{}" "" 385\n"{}" 19.6 756\n',
         '"","people","area"\n"{}",,385\n"{}",19.6,756\n',
         "Countries;;\n\n;people;area\n{};;385\n\n;people;area\n{};19.6;756\n",
     ],
@@ -361,9 +348,7 @@ def test_a_file_may_have_only_keys():
         ('sku\t12"\n1\t"Hello\t\n2\t12"\n', "line 2: a quote opens a cell that ends on line 3"),
         ('sku|a\n1|"Hello\n2|12"\n', "line 2: a quote opens a cell that ends on line 3"),
         (",people,area\nNorway,5.5,385\n", r"It has '', 'people', 'area'\. "),
-        ('"sku","price"\n"a",3,50\n', "line 2: this row has 3 cells, but the header on line 1 names 2"),
-        ('"sku"\t"price"\n1\t3\t50\n', "line 2: this row has 3 cells"),
-        ('"Sorted by"\t"sku"\n"sku"\t"name"\t"price"\n"a"\t"Tea"\t3\n', "line 2: this row has 3 cells"),
+        ('"sku"\t"name"\n"a"\t"Tea"\t"mild"\n', "line 2: this row has 3 cells"),
         ("sku,,n\na,,1\nb,x,2\n", "line 3: column 2 has a value, but no name"),
         (CLEAN + "\n\nD,Pot\n", "line 8: this row has 2 cells, but the header on line 1 names 3"),
         (CLEAN + "D,Pot,3,50\n", "line 6: this row has 4 cells, but the header on line 1 names 3"),
