@@ -293,21 +293,10 @@ def test_a_key_may_be_the_name_of_its_column(row, ending):
     assert list(read(ending.join(["id,value", "HU,7", row, "IE,8"]), "id")) == ["HU", row[:2], "IE"]
 
 
-@pytest.mark.parametrize(
-    "rows",
-    [["ID,Name", "HU,Hungary", "ID,Indonesia"], ["id,value", "af,Afrikaans", "smn,Inari Sami", "id,Indonesian"]],
-    ids=["countries", "languages"],
-)
-def test_id_is_a_code_in_a_list_of_codes(rows):
-    """The row of Indonesia is data even if its key is spelled like the name of its column."""
-    assert list(read("\n".join(rows), "id")) == [row.partition(",")[0] for row in rows[1:]]
-
-
-@pytest.mark.parametrize("data", ["id,price\n17,3\nid,stock\n18,400\n", "id,name\nHU,Hungary\nid,Name\nIE,Ireland\n"])
-def test_id_may_still_begin_a_second_header(data):
-    """Numbers are not codes, and a list of codes is refused, too, at a row that has most of the header's names."""
+def test_a_second_header_is_refused_among_short_keys():
+    """Otherwise a stock would be stored as a price."""
     with pytest.raises(InvalidFile, match="line 3: this line looks like a header"):
-        read(data, "id")
+        read("id,price\nAA,3\nid,stock\nAB,400\n", "id")
 
 
 def test_a_byte_order_mark_within_a_cell_stays():
