@@ -1,6 +1,6 @@
 """What CSV files, JSON records and SQLite tables have in common: one of their columns has the keys."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from typing import Any
 
 from replidict.cli.formats.source import FileEntry, InvalidFile
@@ -17,14 +17,9 @@ def name_among(present: Collection[str], name: str) -> str | None:
 def existing_name(what: str, name: str, present: Collection[str]) -> str:
     """Like `name_among`, but raises `InvalidFile` if there is no such name."""
     if (found := name_among(present, name)) is None:
-        raise no_such(what, name, present)
+        listed = ", ".join(map(brief, present)) or "none"
+        raise InvalidFile(f"it has no {what} {brief(name)}. It has {listed}")
     return found
-
-
-def no_such(what: str, name: str, present: Iterable[str]) -> InvalidFile:
-    """Return the error for a column or a table that doesn't exist."""
-    listed = ", ".join(map(brief, present)) or "none"
-    return InvalidFile(f"it has no {what} {brief(name)}. It has {listed}")
 
 
 def entry_of_row(row: dict[str, Any], column: str, text_keys: bool, line: int | None = None) -> FileEntry:
