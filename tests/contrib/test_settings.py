@@ -31,7 +31,7 @@ from replidict.contrib.key_value import ReplidictStore
 from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 from replidict.contrib.opened import close_all, open_dict
 from replidict.contrib.patroni_config import Section
-from replidict.contrib.settings import ADAPTER_SETTINGS, ALL_SETTINGS, settings_of, with_files
+from replidict.contrib.settings import ADAPTER_SETTINGS, ALL_SETTINGS, read_file, settings_of, with_files
 from replidict.security.tokens import new_token
 from tests.support.adapters import close_dicts as close_dicts
 from tests.support.clusters import QUICK, cluster, free_addresses
@@ -530,3 +530,10 @@ def test_a_number_that_seems_to_lack_its_unit_is_warned_of(setting):
     """In a URL, a number without a unit that is implausible as seconds or bytes causes a warning."""
     with pytest.warns(UserWarning, match=f"{setting} is read as"):
         settings_in(f"replidict:///shop?{setting}")
+
+
+def test_a_missing_file_under_the_home_directory_is_reported_there(tmp_path, monkeypatch):
+    """The error names the folder in which the file was expected, not the working directory."""
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with pytest.raises(SecurityError, match=f"can't read a file in {tmp_path}:"):
+        read_file("~/missing", "secret_file")
