@@ -8,7 +8,7 @@ Rules:
 3. If changes during the undo are lost, a warning says so.
 4. An expiry is no change: it is the effect of the write that has set the ttl.
 5. Deleting a key that is absent is no change either, so only an archive's log shows it. It may be a revocation, or a
-   repetition of the mistake.
+   repetition of the mistake. So an uploaded archive must catch up with the start of the undo, or that is a gap, too.
 """
 
 from collections.abc import Callable, Hashable, Set
@@ -21,7 +21,7 @@ from replidict.fsm import commands as cmd
 from replidict.fsm.outcomes import KeyChange
 from replidict.fsm.queues import JobRecord, key_of
 from replidict.fsm.values.equality import canonical_key
-from replidict.local_copy.calls import NOTHING
+from replidict.local_copy.calls import deletes_in
 from replidict.local_copy.waiting import ANSWER_TIME, Steps, Waiter
 from replidict.local_copy.watch_history import Interest, place_of
 from replidict.messages.queries import NOTHING_BUT_ORDER
@@ -36,6 +36,9 @@ ARCHIVE_WAIT = 25.0
 ARCHIVE_POLL = 0.5
 """How often to look whether an archive has grown, in seconds."""
 
+STATUS_AGE = 1.5
+"""How old the status of a connected program may be, in seconds. Its node reports once a second."""
+
 WATCH_POLL = 0.005
 """How often to look whether a watch has caught up, in seconds. Changes to other keys don't wake it."""
 
@@ -44,6 +47,7 @@ class Archives(Protocol):
     """See `storage.archive.changes.LaterWrites`."""
 
     is_lagging: bool
+    has_read_member: bool
 
     def read(self, present: int) -> int:
         """Report changes, and return the revision up to which none is missing."""
@@ -68,10 +72,8 @@ class Deletions:
 
     def add(self, operation: cmd.Operation) -> None:
         """Record what an operation deletes."""
-        for part in cmd.parts_of(operation):
+        for part in deletes_in(operation):
             match part:
-                case cmd.Remove() if part.last or part == NOTHING.operation:
-                    pass  # it means no particular key
                 case cmd.Delete(key) | cmd.Remove(key) | cmd.Take(key) if key is not None:
                     self._add_key(canonical_key(key))
                 case cmd.CancelJob(prefix, number) | cmd.RemoveJob(prefix, int(number)):
@@ -112,17 +114,28 @@ class Rewrites:
     def read_up_to(self, waiter: Waiter, revision: int, seconds: float) -> Steps[int | None]:
         """Record the changes up to a revision that the dict has reached, from archives or else from the node's memory.
         If some are in neither, return the revision after which that gap begins."""
+        gap = yield from self._read_archives(waiter, revision)
+        if self._position < revision and (yield from self._read_from_node(waiter, seconds)):
+            if gap is None and self._position < revision:
+                gap = self._position
+            yield from self._read_after_gap(waiter, revision, seconds)
+        return gap
+
+    def _read_archives(self, waiter: Waiter, revision: int) -> Steps[int | None]:
+        """Read the archives, and wait for one that lags. If it doesn't catch up, return the revision of its end."""
         archives = self._open_archives(self.keys, self._record_change, self._record_operation)
-        self._position = archives.read(revision)
-        deadline = waiter.copy.clock() + ARCHIVE_WAIT
-        while self._position < revision and archives.is_lagging and waiter.copy.clock() < deadline:
-            yield from _pause(waiter, ARCHIVE_POLL)
+        began = waiter.copy.clock()
+        while True:
+            waited = waiter.copy.clock() - began
+            # The delete of a missing key has no revision, so only the lag shows whether it has been uploaded.
+            is_uploaded = (waiter.copy.status().archive_lag or 0) + STATUS_AGE <= waited
             self._position = archives.read(revision)
-        if self._position >= revision or not (yield from self._read_from_node(waiter, seconds)):
-            return None
-        gap = self._position
-        yield from self._read_after_gap(waiter, revision, seconds)
-        return gap if gap < revision else None
+            has_caught_up = self._position >= revision and (archives.has_read_member or is_uploaded)
+            if has_caught_up or not archives.is_lagging:
+                return None
+            if waited >= ARCHIVE_WAIT:
+                return self._position
+            yield from _pause(waiter, ARCHIVE_POLL)
 
     def _read_after_gap(self, waiter: Waiter, revision: int, seconds: float) -> Steps[None]:
         """Skip the changes that the node has dropped, and record the later ones up to `revision`. A busy node keeps

@@ -36,6 +36,8 @@ class BatchApplied(msgspec.Struct, frozen=True):
     session: int
     sequence: int
     results: list[cmd.Result] | Refusal
+    operations: list[cmd.Operation] = []
+    """The batch's operations. Only a state machine gives them."""
 
 
 type Outcome = SessionOpened | BatchApplied | None

@@ -193,6 +193,47 @@ def test_an_undo_waits_for_an_archive_that_lags(tmp_path):
             assert d.revert(past, until=until, skip_changed=True).skipped == 1 and d == {"other": 1}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("interval", "wait", "why"),
+    [(3, 60, "deleted again while missing"), (3600, 0, "unknown whether")],
+    ids=["is uploaded", "is not uploaded in time"],
+)
+def test_the_delete_of_a_missing_key_is_not_lost_on_a_quiet_dict(tmp_path, monkeypatch, interval, wait, why):
+    """No revision shows that an uploaded archive lacks it. An undo from a member's directory needs no upload."""
+    monkeypatch.setattr("replidict.calls.rewrites.ARCHIVE_WAIT", wait)
+    [address] = free_addresses(1)
+    settings = {"address": address, "archive": tmp_path / "archive"}
+    with ReplicatedDict(tmp_path / "d", **settings, options=QUICK) as node:
+        node["revoked"] = 1
+        node.clear()
+    with (
+        ReplicatedDict(tmp_path / "d", **settings, options=replace(QUICK, archive_interval=interval)) as node,
+        ReplicatedDict.connect(address, timeout=60) as d,
+    ):
+        wait_until(lambda: node.status().archive_lag == 0, "the archive is up to date")
+        d.delete("revoked")
+        for source, reason in [("archive", why), ("d", "deleted again while missing")]:
+            at = Archive(tmp_path / source).at
+            with pytest.raises(ValueError, match=reason) as caught:
+                d.revert(at(1), until=at(2))
+        assert "unknown whether" not in str(caught.value)
+
+
+@pytest.mark.slow
+def test_a_member_without_a_history_waits_for_the_upload_of_a_delete(tmp_path):
+    """Its own directory has the present revision, but not the delete of a missing key."""
+    at = Archive(tmp_path / "archive").at
+    options = replace(QUICK, archive_interval=1, snapshot_retain=0)
+    with ReplicatedDict(tmp_path / "d", archive=tmp_path / "archive", options=options) as d:
+        d["revoked"] = 1
+        d.clear()
+        wait_until(lambda: d.status().archive_lag == 0, "the mistake is uploaded")
+        d.delete("revoked")
+        with pytest.raises(ValueError, match="deleted again while missing"):
+            d.revert(at(1), until=at(2))
+
+
 @pytest.fixture
 def renamed(tmp_path, now):
     """The states before and after a mistake that has renamed a key and deleted another. The history since is lost, and
