@@ -336,6 +336,7 @@ def test_a_file_may_have_only_keys():
         ('sku\ta\n1\t"Hello\n2\tTea\n3\t12"\n', "line 2: a quote opens a cell that ends on line 4"),
         ('sku\t12"\n1\t"Hello\t\n2\t12"\n', "line 2: a quote opens a cell that ends on line 3"),
         ('sku|a\n1|"Hello\n2|12"\n', "line 2: a quote opens a cell that ends on line 3"),
+        (",people,area\nNorway,5.5,385\n", r"It has '', 'people', 'area'\. For the row labels, give --key"),
         ('"sku"\t"name"\n"a"\t"Tea"\t"mild"\n', "line 2: this row has 3 cells"),
         ("sku,,n\na,,1\nb,x,2\n", "line 3: column 2 has a value, but no name"),
         (CLEAN + "\n\nD,Pot\n", "line 8: this row has 2 cells, but the header on line 1 names 3"),
