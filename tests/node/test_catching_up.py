@@ -12,10 +12,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from replidict import NotCommitted, ReadTimeout, ReplicatedDict
+from replidict import NotCommitted, ReadTimeout, ReplicatedDict, ReplidictError
+from replidict.client import connected_runner
+from replidict.client.remote_copy import RemoteCopy
 from replidict.node import cluster_clock
 from replidict.raft import install_snapshot
 from replidict.raft.catching_up import ProgressMarks
+from replidict.transport.framing import WireError
 from tests.support.clusters import (
     QUICK,
     cluster,
@@ -161,6 +164,32 @@ def test_the_ticks_of_a_waiting_cluster_are_no_progress(tmp_path, monkeypatch):
             assert peer["session"] == 1
             set_timeout(d, 0.5)
             assert isinstance(pool.submit(d.set, "colour", "red").exception(30), NotCommitted)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("copy", [True, "old/"])
+def test_a_first_copy_that_breaks_off_again_and_again_is_no_progress(tmp_path, monkeypatch, copy):
+    """A program whose connection never lasts for the whole transfer must get an error, and not wait for ever."""
+    [address] = free_addresses(1)
+    keep_alive = RemoteCopy.keep_alive
+    attempts = []
+
+    def break_off(remote_copy):
+        keep_alive(remote_copy)
+        if remote_copy.is_receiving_state:
+            attempts.append(remote_copy)
+            raise WireError("closed", "the proxy has closed it")
+
+    monkeypatch.setattr(RemoteCopy, "keep_alive", break_off)
+    monkeypatch.setattr(connected_runner, "workers_will_be_forked", lambda: True)  # so `connect` returns at once
+    with ReplicatedDict(tmp_path, address=address, options=OPTIONS) as node, ThreadPoolExecutor() as pool:
+        for number in range(10):
+            node[f"old/{number}"] = os.urandom(500_000)
+        with ReplicatedDict.connect(address, copy=copy, timeout=60) as d:
+            d.status()  # the first use connects
+            wait_until(lambda: len(attempts) > 1, "the transfer has begun again")
+            set_timeout(d, TIMEOUT)
+            assert isinstance(pool.submit(d.get, "old/0").exception(20), ReplidictError)
 
 
 def test_only_a_transfer_that_gets_further_is_progress():
