@@ -154,7 +154,7 @@ def move_a_node(cluster):
     (cluster.root / "new").rename(cluster.path(0))
     cluster.start(0)
     cluster.wait_for_voters()
-    as_told("Then give every node the new list.", "operations/members.md")
+    as_told("Then give every node the list of the members as they are now.", "operations/members.md")
     cluster.list_peers()
 
 

@@ -38,8 +38,8 @@ THREADS = 16  # how many operations a node does at a time
 class Scissors:
     """Kills this process at a chosen step of writing its file.
 
-    The steps are regular expressions for SQL statements (or FSYNC and RENAME with the file's name), which must match in
-    this order. The process is killed before the last step, or after it if the list ends with "after".
+    The steps are regular expressions for SQL statements (or FSYNC, LINK and RENAME with the file's name), which must
+    match in this order. The process is killed before the last step, or after it if the list ends with "after".
     """
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ class Scissors:
         self._steps = steps[:-1] if self._after else list(steps)
 
     def at(self, statement: str, *, after: bool = False) -> None:
-        """Called before and after each SQL statement, fsync and rename."""
+        """Called before and after each SQL statement, fsync, link and rename."""
         if not self._steps or after != (self._after and len(self._steps) == 1):
             return
         if re.match(self._steps[0], " ".join(statement.split())):
@@ -78,7 +78,6 @@ def _watch_files() -> None:
     """Patch the functions with which this process writes files, so that they call `scissors`."""
     connect = sqlite3.connect
     open_file = os.open
-    rename = os.rename
     names: dict[int, str] = {}  # of open files, because only Linux has /proc/self/fd
 
     def cutting_connect(*args: Any, factory: type = sqlite3.Connection, **kwargs: Any) -> Any:
@@ -96,15 +95,19 @@ def _watch_files() -> None:
         yield
         scissors.at(name, after=True)
 
-    def cutting_rename(source: Any, target: Any, **kwargs: Any) -> None:
-        scissors.at(f"RENAME {source}")
-        rename(source, target, **kwargs)
-        scissors.at(f"RENAME {source}", after=True)
+    def cutting(step: str, give_name: Any) -> Any:
+        def cut(source: Any, target: Any, **kwargs: Any) -> None:
+            scissors.at(f"{step} {source}")
+            give_name(source, target, **kwargs)
+            scissors.at(f"{step} {source}", after=True)
+
+        return cut
 
     sqlite3.connect = cutting_connect
     setattr(os, "open", naming_open)  # noqa: B010
     around_syncs(cutting_sync).start()
-    setattr(os, "rename", cutting_rename)  # noqa: B010
+    os.rename = cutting("RENAME", os.rename)
+    os.link = cutting("LINK", os.link)
 
 
 def _call_through_proxies(via: dict[str, str]) -> None:

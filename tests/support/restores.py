@@ -30,7 +30,7 @@ class Machines:
     def start(self, number, **arguments):
         options = PATIENT if number in self.restored else QUICK
         arguments = {"address": self.addresses[number], "options": options} | self.arguments | arguments
-        if arguments["discover"] is None:
+        if arguments.get("discover") is None:
             arguments.pop("voter_count", None)
         self.nodes[number] = ReplicatedDict(self.path(number), **arguments)
         return self.nodes[number]
