@@ -38,7 +38,8 @@ class LeaseHolder(DictCopy):
         consensus = SimpleNamespace(
             clock=lambda: self.now, rng=Random(1), address="a:1", forwarding=forwarding, state=SimpleNamespace(leader=1)
         )
-        super().__init__(new_state_machine(), consensus, SimpleNamespace(current=LEVEL), Options(), do_nothing)
+        self.feature_level = SimpleNamespace(current=LEVEL)
+        super().__init__(new_state_machine(), consensus, self.feature_level, Options(), do_nothing)
         apply_next(self.machine, cmd.encode(cmd.RaiseLevel(LEVEL)))
         self.write(put("opens the session", 1))
 
