@@ -118,7 +118,7 @@ class Directory:
     voters: dict[str, str | None] = field(default_factory=dict)  # their ids, by address
     members: frozenset[str] = frozenset()
     keys: Keys = ()
-    committed_terms: dict[int, int] = field(default_factory=dict)  # by index
+    committed: dict[int, tuple[int, bytes]] = field(default_factory=dict)  # the term and the command, by index
     known_ids: frozenset[str] = frozenset()
     position: tuple[int, int] = (0, 0)
     details: tuple[object, ...] = ()
@@ -130,7 +130,7 @@ def is_prefix(one: Keys, other: Keys) -> bool:
 
 def have_forked(one: Directory, other: Directory) -> bool:
     """Whether they have different writes. A majority that is gone before anybody writes has forked the log, too."""
-    if any(other.committed_terms.get(index, term) != term for index, term in one.committed_terms.items()):
+    if any(other.committed.get(index, entry) != entry for index, entry in one.committed.items()):
         return True
     return not is_prefix(one.keys, other.keys) and not is_prefix(other.keys, one.keys)
 
@@ -359,8 +359,9 @@ class Story:
             self._awaits_voters = False
         if directory.cluster_id:
             self._gone |= set(self.addresses) - engine.state.committed_members.all
-        for index in range(log.start.index + 1, engine.state.commit_index + 1):
-            directory.committed_terms[index] = log.term_at(index)
+        for entry in log.entries_from(log.start.index + 1, sys.maxsize):
+            if entry.index <= engine.state.commit_index:  # two histories may have the same terms
+                directory.committed[entry.index] = entry.term, entry.command
         directory.known_ids = frozenset({*engine.store.member.pins.node_ids.values(), *members.node_ids.values()})
         directory.position = log.last_term, log.last_index
         directory.details = len(engine.roster.witnesses), len(members.all), len(members.voters), log.start.index > 0
