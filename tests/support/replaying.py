@@ -37,10 +37,13 @@ def main():
         machine = state_machine.StateMachine(DEFAULT_CODEC)
         for index, command in enumerate(log, 1):
             outcome = machine.apply(index, command)
+            if hasattr(outcome, "operations"):  # they only repeat the command, and earlier releases lack them
+                outcome = msgspec.structs.replace(outcome, operations=[])
+            shown = ascii(outcome).replace(", operations=[]", "")
             work = machine._token_work
             machine.take_changes()
             events = [(event.position, event.revision) for events in machine.take_events() for event in events]
-            print(f"{machine.digest().hex()} {events} {work}\t{outcome!a}")
+            print(f"{machine.digest().hex()} {events} {work}\t{shown}")
 
 
 if __name__ == "__main__":
