@@ -11,7 +11,7 @@ from replidict.messages.peer_messages import AppendEntries, encode
 from replidict.raft import replication
 from tests.simulator.mutants import STORY_OPTIONS, without
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import put, until, wait_for_leader
+from tests.simulator.scenarios.basics import put, until, wait_for_leader
 from tests.support.serving import ROOT
 
 

@@ -27,7 +27,7 @@ from replidict.transport.framing import frame
 from replidict.transport.handshake import Hello
 from replidict.version import LEVEL, OLDEST, THIS, Release
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import leader, until
+from tests.simulator.scenarios.basics import leader, until
 from tests.support.clusters import Dict, free_addresses, open_member, open_old_founder, wait_until
 from tests.support.internals import copy_of, runner_of
 from tests.support.link import HIGH, LOW, End, assert_refused

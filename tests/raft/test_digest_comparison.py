@@ -15,10 +15,10 @@ from replidict.fsm.values.codec import encode, encode_key
 from replidict.raft import digest_comparison
 from replidict.raft.digest_comparison import DELAY, INTERVAL, DigestComparison
 from replidict.storage import schema
-from tests.simulator.divergence_scenarios import STORIES
 from tests.simulator.mutants import STORY_OPTIONS
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import Scenario
+from tests.simulator.scenarios.basics import Scenario
+from tests.simulator.scenarios.divergence import STORIES
 from tests.support.clusters import Dict, cluster, leader_of, wait_until
 from tests.support.internals import copy_of
 from tests.support.raft_parts import a_leader

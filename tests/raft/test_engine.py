@@ -34,9 +34,9 @@ from replidict.storage import schema
 from replidict.storage.directory import DIVERGED, InitialState, write_initial_metadata
 from replidict.storage.store import Store
 from replidict.version import LEVEL
-from tests.simulator.member_scenarios import complete_change
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import put, until, wait_for_leader
+from tests.simulator.scenarios.basics import put, until, wait_for_leader
+from tests.simulator.scenarios.members import complete_change
 from tests.support.raft_parts import OPTIONS, TIMEOUT, AtOnce, Listener, Recorder, address, entries
 from tests.support.storage import open_rig
 

@@ -23,8 +23,8 @@ from replidict.options import Options
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.all_faults import AllFaults
 from tests.simulator.checked_cluster import Cluster
+from tests.simulator.checks.healing import compare, heal
 from tests.simulator.clients import History
-from tests.simulator.healing import compare, heal
 from tests.simulator.machines import Machine
 from tests.simulator.operators import Operator
 from tests.simulator.run_under_faults import new_cluster

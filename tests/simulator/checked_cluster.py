@@ -6,8 +6,8 @@ from typing import override
 
 from replidict.options import Options
 from replidict.storage.directory import InitialState
+from tests.simulator.checks.invariants import Checker
 from tests.simulator.disk import CheckedDisk
-from tests.simulator.invariants import Checker
 from tests.simulator.machines import Machine, World
 
 

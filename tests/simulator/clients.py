@@ -25,8 +25,8 @@ from replidict.fsm.values.equality import canonical_key_of, key_at
 from replidict.local_copy.proposals import Write
 from replidict.local_copy.reads import Read
 from replidict.testing.simulator.loop import Timer, Violation
-from tests.simulator.check_states import marker_of
 from tests.simulator.checked_cluster import cluster_of
+from tests.simulator.checks.states import marker_of
 from tests.simulator.machines import Machine
 from tests.support.history import Operation
 

@@ -35,7 +35,7 @@ from replidict.options import FRAME_MAX, Options
 from replidict.testing.simulator.loop import Timer, Violation
 from replidict.transport.framing import WireError
 from tests.simulator.machines import Machine, World
-from tests.simulator.scenarios import until
+from tests.simulator.scenarios.basics import until
 
 DELAY = 0.0002, 0.01
 FULL_FRAMES = 50

@@ -35,12 +35,12 @@ from replidict.local_copy.watch_history import Interest
 from replidict.messages.queries import NOTHING_BUT_ORDER, Find, Pairs, pack_text
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster, cluster_of
+from tests.simulator.checks.healing import HEALING
 from tests.simulator.clients import Call, Client, History, Workload
 from tests.simulator.connected import ConnectedProcess, Listeners, both_ways
 from tests.simulator.coordinators import MORTAL, TTLS, Coordinator
-from tests.simulator.healing import HEALING
 from tests.simulator.machines import Machine
-from tests.simulator.scenarios import until
+from tests.simulator.scenarios.basics import until
 
 COPIES: dict[str, tuple[str, ...] | None] = {"full": None, "partial": ("a", "ttl"), "none": ()}
 """The prefixes of each kind of process. The keys of the coordinators begin with "ttl"."""

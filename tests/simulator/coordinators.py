@@ -20,9 +20,9 @@ from replidict.local_copy.leases import HeldLease, milliseconds
 from replidict.local_copy.locks import LockRequest, LockSpec, RequestState
 from replidict.local_copy.proposals import Write
 from replidict.testing.simulator.loop import Violation
-from tests.simulator.check_coordination import CoordinationChecks
 from tests.simulator.checked_cluster import Cluster
-from tests.simulator.healing import members
+from tests.simulator.checks.coordination import CoordinationChecks
+from tests.simulator.checks.healing import members
 from tests.simulator.machines import Machine
 
 TTLS = (1.0, 3.0, 6.0)

@@ -1,4 +1,4 @@
-"""Runs the steps of a repair on a simulated machine, for `repairs` and `repair_scenarios`."""
+"""Runs the steps of a repair on a simulated machine, for `repairs` and `scenarios.repairs`."""
 
 from collections.abc import Callable
 from functools import partial
@@ -14,7 +14,7 @@ from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import SimulatedNode
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.machines import Crash, Machine
-from tests.simulator.scenarios import put, until, wait_for_leader
+from tests.simulator.scenarios.basics import put, until, wait_for_leader
 
 FILE_CHANGES = "write_record", "write_atomically", "set_aside", "remove"
 

@@ -5,7 +5,7 @@ gives partial, late and changing answers, and machines crash, are closed or cut 
 and are replaced. All lists overlap. No operator helps, except to empty the directory of a node that was replaced by a
 twin (a machine with the same address) while it was down.
 
-Besides the invariants of `founding` and `invariants`, which include those of `check_autopilot`:
+Besides the invariants of `founding` and `checks.invariants`, which include those of `checks.autopilot`:
 
 - There is only one cluster.
 - After the last fault, all machines become members, `voter_count` of them vote, and the feature level is 4.
@@ -28,14 +28,14 @@ from replidict.options import Options
 from replidict.raft.policy.founding import Ask
 from replidict.storage.directory import InitialState, without_cluster
 from replidict.testing.simulator.loop import Violation
-from tests.simulator.autopilot_scenarios import begin_closing
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.disk import POINTS, Fault, disk_of
 from tests.simulator.founding import BoxSite, Host, Site
 from tests.simulator.hosts import MachineHost
 from tests.simulator.machines import Machine
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import put
+from tests.simulator.scenarios.autopilot import begin_closing
+from tests.simulator.scenarios.basics import put
 
 OPTIONS = Options(
     heartbeat=0.25, election_timeout=1.0, replace_after=4.0, forget_after=8.0, log_retain=10, scrub_bytes_per_second=0

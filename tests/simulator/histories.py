@@ -45,8 +45,8 @@ from replidict.testing.simulator.loop import Violation
 from tests.simulator.damaged_machine import compact
 from tests.simulator.hosts import PeerHost, PeerSite, Volume
 from tests.simulator.machines import World
-from tests.simulator.member_scenarios import request_change
-from tests.simulator.scenarios import put
+from tests.simulator.scenarios.basics import put
+from tests.simulator.scenarios.members import request_change
 
 INVARIANTS = {
     "second cluster": "a second cluster or history has begun, although a listed node has the data",

@@ -4,7 +4,7 @@ Machines come back at new addresses, at each other's, or all at once. Empty node
 others have left. Meanwhile machines crash, pause and are cut off, `discover=` answers late, and every node writes and
 reads. No disk is lost, and no operator helps.
 
-Besides the invariants of `invariants`, which count votes and entries by node id:
+Besides the invariants of `checks.invariants`, which count votes and entries by node id:
 
 - A read index includes everything that was committed before the read.
 - No node but a clone is refused for good.
@@ -25,13 +25,13 @@ from replidict.options import Options
 from replidict.storage.directory import InitialState
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import CLUSTER_ID
-from tests.simulator import autopilot_scenarios as autopilot
-from tests.simulator.address_scenarios import start
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clones import ShortLivedClone
 from tests.simulator.machines import Machine
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import leader, put
+from tests.simulator.scenarios import autopilot
+from tests.simulator.scenarios.addresses import start
+from tests.simulator.scenarios.basics import leader, put
 
 OPTIONS = Options(
     heartbeat=0.3, election_timeout=1.0, replace_after=4.0, forget_after=8.0, log_retain=10, scrub_bytes_per_second=0

@@ -4,7 +4,7 @@ Machines with the same list create a cluster, and write to it. Meanwhile they cr
 with an empty directory, and get any of their earlier directories back. Many faults strike in the middle of a
 replacement. Even a majority may lose its directories, but one machine always keeps a member's. No operator helps.
 
-Besides the invariants of `invariants`, which count votes and entries by directory:
+Besides the invariants of `checks.invariants`, which count votes and entries by directory:
 
 - There is only one cluster.
 - Once enough voters have their directories back, all machines vote, whichever directories the others have.
@@ -27,7 +27,7 @@ from tests.simulator.disk import POINTS, Fault, disk_of
 from tests.simulator.hosts import PeerHost, PeerSite
 from tests.simulator.machines import Machine
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import leader, put
+from tests.simulator.scenarios.basics import leader, put
 
 OPTIONS = Options(heartbeat=0.25, election_timeout=1.0, log_retain=10, scrub_bytes_per_second=0, snapshot_retain=0)
 

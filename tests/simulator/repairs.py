@@ -4,7 +4,7 @@ The steps, their files and the leader's answers are the package's own. Only the 
 its node id stands in for it. Repairs crash before any change to a file, leaders crash after any answer, and questions
 are lost, late or repeated. One of three disks is damaged, or two of five, and no operator helps.
 
-Besides the invariants of `invariants`:
+Besides the invariants of `checks.invariants`:
 
 - No directory ever looks like a founder's, and no database is left without its mark.
 - A successor never shows an older dict than its predecessor did.
@@ -18,12 +18,12 @@ from functools import partial
 
 from replidict.options import Options
 from replidict.testing.simulator.loop import Violation
-from tests.simulator.autopilot_scenarios import expect, links, members, wait
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.damaged_machine import DamagedMachine, compact, start
 from tests.simulator.machines import Machine
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import leader, put, until
+from tests.simulator.scenarios.autopilot import expect, links, members, wait
+from tests.simulator.scenarios.basics import leader, put, until
 
 FAULTS = 12.0
 """For how many simulated seconds there are faults."""

@@ -18,10 +18,10 @@ from tests.simulator import limits, mutants
 from tests.simulator.aimed_faults import LIMITS, AimedFaults, with_frequent_snapshots
 from tests.simulator.all_faults import AllFaults
 from tests.simulator.checked_cluster import Cluster
+from tests.simulator.checks.healing import compare, heal
 from tests.simulator.clients import Client, History, Workload, complete_history
 from tests.simulator.connected_users import ConnectedPrograms
 from tests.simulator.coordinators import Coordinator, nothing_is_left
-from tests.simulator.healing import compare, heal
 from tests.simulator.long_entries import LongEntries
 from tests.simulator.machines import Machine
 from tests.simulator.operators import Operator

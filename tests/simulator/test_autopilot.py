@@ -6,11 +6,11 @@ import pytest
 
 from replidict.options import Options
 from replidict.version import OLDEST
-from tests.simulator import autopilot_scenarios as scenarios
-from tests.simulator import vote_scenarios
-from tests.simulator.autopilot_scenarios import FORGET_AFTER, REPLACE_AFTER, members, wait
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import put, until
+from tests.simulator.scenarios import autopilot as scenarios
+from tests.simulator.scenarios import votes as vote_scenarios
+from tests.simulator.scenarios.autopilot import FORGET_AFTER, REPLACE_AFTER, members, wait
+from tests.simulator.scenarios.basics import put, until
 
 pytestmark = pytest.mark.slow
 

@@ -6,8 +6,8 @@ import pytest
 
 from replidict.storage import schema
 from replidict.testing.simulator.loop import Violation
-from tests.simulator import check_logs
-from tests.simulator.check_members import MemberChecks
+from tests.simulator.checks import logs as check_logs
+from tests.simulator.checks.members import MemberChecks
 from tests.simulator.disk import Shadow
 
 

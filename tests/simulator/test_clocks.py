@@ -12,7 +12,7 @@ from replidict.testing.simulator.programs import Program
 from replidict.testing.simulator.simulate import DRIFT
 from tests.simulator.machines import Machine
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import put, until, wait_for_leader
+from tests.simulator.scenarios.basics import put, until, wait_for_leader
 
 HANG = 4.0
 

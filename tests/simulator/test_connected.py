@@ -32,10 +32,10 @@ from tests.simulator.connected import (
     hold_lock,
     wait,
 )
-from tests.simulator.connected_scenarios import put_through
 from tests.simulator.connected_users import COPIES, User
 from tests.simulator.run_under_faults import check_client_history, new_cluster, simulate
-from tests.simulator.scenarios import leader, put, until, wait_for_leader
+from tests.simulator.scenarios.basics import leader, put, until, wait_for_leader
+from tests.simulator.scenarios.connected import put_through
 
 FAULTS = (
     "kill",

@@ -7,9 +7,9 @@ import pytest
 from replidict.options import Options
 from replidict.raft.failure_tolerance import tolerated
 from replidict.raft.follower import Follower
-from tests.simulator.autopilot_scenarios import start
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import leader, put, until, wait_for_leader
+from tests.simulator.scenarios.autopilot import start
+from tests.simulator.scenarios.basics import leader, put, until, wait_for_leader
 
 pytestmark = pytest.mark.slow
 

@@ -9,9 +9,9 @@ import pytest
 from replidict.messages.peer_messages import TransferTo
 from replidict.options import Options
 from replidict.raft.policy.handover import REST
-from tests.simulator.member_scenarios import request_change
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import leader, put, until, wait_for_leader
+from tests.simulator.scenarios.basics import leader, put, until, wait_for_leader
+from tests.simulator.scenarios.members import request_change
 from tools.scale import far
 
 pytestmark = pytest.mark.slow

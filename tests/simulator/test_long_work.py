@@ -11,7 +11,7 @@ from replidict.local_copy.proposals import Write
 from replidict.options import Options
 from replidict.runtime import long_work
 from tests.simulator.run_under_faults import new_cluster, simulate
-from tests.simulator.scenarios import until, wait_for_leader
+from tests.simulator.scenarios.basics import until, wait_for_leader
 
 pytestmark = pytest.mark.slow
 

@@ -4,18 +4,15 @@ from inspect import getmodule
 
 import pytest
 
-from tests.simulator import (
-    connected_returns,
-    connected_scenarios,
-    connected_twins,
-    coordination_scenarios,
-    expiry_scenarios,
-    partial_copy_scenarios,
-    watch_scenarios,
-)
 from tests.simulator.__main__ import find
 from tests.simulator.mutants import MUTANTS, STORY_OPTIONS, Mutant
 from tests.simulator.run_under_faults import new_cluster
+from tests.simulator.scenarios import connected as connected_scenarios
+from tests.simulator.scenarios import connected_returns, connected_twins
+from tests.simulator.scenarios import coordination as coordination_scenarios
+from tests.simulator.scenarios import expiry as expiry_scenarios
+from tests.simulator.scenarios import partial_copies as partial_copy_scenarios
+from tests.simulator.scenarios import watches as watch_scenarios
 
 STORIES = [mutant for mutant in MUTANTS.values() if mutant.scenario is not None]
 ONE_PER_STORY = list({(mutant.scenario, mutant.nodes): mutant for mutant in STORIES}.values())

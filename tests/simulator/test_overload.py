@@ -14,8 +14,8 @@ from replidict.local_copy.locks import HELD, LockSpec
 from replidict.local_copy.proposals import Write
 from replidict.options import Options
 from tests.simulator.connected import connected, hold_lock, wait
-from tests.simulator.connected_scenarios import start_with_listeners
 from tests.simulator.run_under_faults import new_cluster
+from tests.simulator.scenarios.connected import start_with_listeners
 
 pytestmark = pytest.mark.slow
 

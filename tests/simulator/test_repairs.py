@@ -10,11 +10,11 @@ from replidict.fsm import commands as cmd
 from replidict.node.repair.files import NODE_FILES
 from replidict.raft.elections import Elections
 from replidict.version import LEVEL, OLDEST
-from tests.simulator import repair_scenarios as scenarios
 from tests.simulator.damaged_machine import start
 from tests.simulator.repairs import simulate
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import until, wait_for_leader
+from tests.simulator.scenarios import repairs as scenarios
+from tests.simulator.scenarios.basics import until, wait_for_leader
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from replidict.raft.replication import COMMIT_DELAY
 from replidict.testing.simulator.programs import ProgramLoop
 from tests.simulator.connected import Listeners, both_ways, connected, wait
 from tests.simulator.machines import World
-from tests.simulator.scenarios import leader, until, wait_for_leader
+from tests.simulator.scenarios.basics import leader, until, wait_for_leader
 
 pytestmark = pytest.mark.slow
 

@@ -16,11 +16,11 @@ from tests.simulator import Result, aimed_faults, run_under_faults, simulate
 from tests.simulator.__main__ import main, show, summary
 from tests.simulator.clients import Workload
 from tests.simulator.disk import disk_of
-from tests.simulator.failover_scenarios import a_leader_without_power_is_missed_in_time
-from tests.simulator.member_scenarios import complete_change, request_change
 from tests.simulator.mutants import STORY_OPTIONS
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import until, wait_for_leader
+from tests.simulator.scenarios.basics import until, wait_for_leader
+from tests.simulator.scenarios.failover import a_leader_without_power_is_missed_in_time
+from tests.simulator.scenarios.members import complete_change, request_change
 from tests.support.tiers import EFFORT
 
 pytestmark = pytest.mark.slow

@@ -1,4 +1,4 @@
-"""What slow links and a DNS outage look like to users. `slow_link_scenarios` shows that calls succeed meanwhile."""
+"""What slow links and a DNS outage look like to users. `scenarios.slow_links` shows that calls succeed meanwhile."""
 
 import pytest
 
@@ -15,10 +15,10 @@ from replidict.node.serving import connected_processes
 from replidict.options import Options
 from replidict.raft import state
 from tests.simulator.connected import both_ways, connected, wait
-from tests.simulator.connected_scenarios import put_through, start_with_listeners
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import put, until
-from tests.simulator.slow_link_scenarios import Programs
+from tests.simulator.scenarios.basics import put, until
+from tests.simulator.scenarios.connected import put_through, start_with_listeners
+from tests.simulator.scenarios.slow_links import Programs
 
 pytestmark = pytest.mark.slow
 

@@ -3,7 +3,7 @@
 Rules:
 
 1. An older release is simulated by a node that knows only a lower feature level. It would behave differently only with
-   data that it can't read, and `check_levels` makes sure that it never gets any.
+   data that it can't read, and `checks.levels` makes sure that it never gets any.
 2. The release changes while the process is down, after a crash or a normal stop. The older release may be installed
    again as long as the disk is not marked with the new level. After that, the package refuses to start it.
 3. A machine that joins may run the older release only if no disk is marked, because otherwise it would be refused.

@@ -14,7 +14,7 @@ from replidict.storage import snapshot
 from replidict.storage.state import state_table
 from tests.simulator.connected import Listeners, SimulatedEnd, connected, wait
 from tests.simulator.machines import World
-from tests.simulator.scenarios import give_snapshot, until, wait_for_leader
+from tests.simulator.scenarios.basics import give_snapshot, until, wait_for_leader
 
 AT_ONCE = 0.09
 """Enough simulated seconds for a few messages, but not for a heartbeat."""

@@ -7,8 +7,8 @@ from replidict.raft.elections import Elections
 from replidict.raft.engine import Engine
 from replidict.raft.replication import Replication
 from replidict.raft.state import QuorumRounds
-from tests.simulator import address_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import addresses as scenarios
 
 
 @mutant("addresses 3", scenario=scenarios.an_older_copy_is_refused)

@@ -14,9 +14,9 @@ from replidict.raft.policy import autopilot, votes
 from replidict.raft.policy.autopilot import Autopilot
 from replidict.raft.policy.votes import Votes
 from replidict.storage import schema
-from tests.simulator import autopilot_scenarios as scenarios
-from tests.simulator import vote_scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import autopilot as scenarios
+from tests.simulator.scenarios import votes as vote_scenarios
 
 
 @mutant("autopilot 1", scenario=scenarios.one_link_is_down)

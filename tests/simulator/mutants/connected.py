@@ -12,10 +12,10 @@ from replidict.local_copy.leases import HeldLeases
 from replidict.local_copy.proposals import Proposals
 from replidict.messages import copy_messages as msg
 from replidict.node.serving.copy_feed import CopyFeed
-from tests.simulator import connected_returns as returns
-from tests.simulator import connected_scenarios as scenarios
-from tests.simulator import connected_twins as twins
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import connected as scenarios
+from tests.simulator.scenarios import connected_returns as returns
+from tests.simulator.scenarios import connected_twins as twins
 
 
 @mutant("network_link 4", scenario=scenarios.new_processes_avoid_old_copies)

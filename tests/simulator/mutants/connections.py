@@ -6,8 +6,8 @@ from replidict.raft.duplicates import Duplicates
 from replidict.raft.engine import Engine
 from replidict.raft.follower import Follower
 from replidict.raft.outbox import Outbox
-from tests.simulator import connection_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import connections as scenarios
 
 
 @mutant("duplicates 1", scenario=scenarios.clones_are_refused_and_stop)

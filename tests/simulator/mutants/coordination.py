@@ -9,8 +9,8 @@ from replidict.fsm import state_machine
 from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy import leases, locks
 from replidict.node.cluster_clock import ClockKeeper
-from tests.simulator import coordination_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import coordination as scenarios
 
 
 @mutant("never early", scenario=scenarios.a_follower_that_says_what_time_it_is)

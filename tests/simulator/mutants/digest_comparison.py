@@ -6,8 +6,8 @@ from replidict.messages.peer_messages import DigestAt
 from replidict.raft.digest_comparison import DigestComparison, _Comparison
 from replidict.raft.peer import Peer
 from replidict.storage.scrubber import Scrubber
-from tests.simulator import divergence_scenarios as stories
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import divergence as stories
 
 
 @mutant("Identical everywhere", scenario=stories.a_follower_applies_in_another_way)

@@ -12,8 +12,9 @@ from replidict.raft.leader_death import LeaderDeath
 from replidict.raft.peer import Peer
 from replidict.raft.state import Role
 from replidict.storage.log import CachedLog
-from tests.simulator import failover_scenarios, scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import basics as scenarios
+from tests.simulator.scenarios import failover as failover_scenarios
 
 
 @mutant("5.4.1", 25)

@@ -6,8 +6,8 @@ from replidict.local_copy.leases import HeldLeases
 from replidict.local_copy.reads import Reads
 from replidict.node.cluster_clock import ClockKeeper
 from replidict.storage.last_run import LastRun
-from tests.simulator import expiry_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import expiry as scenarios
 
 
 @mutant("never late", scenario=scenarios.all_nodes_are_down_for_a_while)

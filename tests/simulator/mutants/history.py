@@ -3,8 +3,8 @@
 from replidict.messages.peer_messages import Entry
 from replidict.node.assembly import NodeParts
 from replidict.node.local_history import LocalHistory
-from tests.simulator import history_scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import history as history_scenarios
 
 
 @mutant("history 1", scenario=history_scenarios.the_log_waits_for_the_history)

@@ -4,8 +4,8 @@ from replidict.storage import schema
 from replidict.storage.log import LogRow, ids
 from replidict.storage.schema import put
 from replidict.storage.state.large_values import LargeValues
-from tests.simulator import large_value_scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import large_values as large_value_scenarios
 
 
 @mutant("large values", scenario=large_value_scenarios.a_node_dies_beside_a_large_value)

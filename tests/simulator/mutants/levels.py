@@ -7,8 +7,8 @@ from replidict.node import feature_level
 from replidict.raft.peer import Peer
 from replidict.storage.schema import FileFormat
 from replidict.version import THIS, Release
-from tests.simulator import level_scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import levels as level_scenarios
 
 
 @mutant("feature levels", scenario=level_scenarios.a_learner_that_has_not_answered)

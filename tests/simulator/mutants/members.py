@@ -8,9 +8,9 @@ from replidict.raft import engine, reconfiguration, replication, state
 from replidict.raft import state as raft_state
 from replidict.raft.configurations import Configurations, MemberSet
 from replidict.storage import schema, store
-from tests.simulator import member_scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 from tests.simulator.network import SimulatedTransport
+from tests.simulator.scenarios import members as member_scenarios
 
 
 @mutant("E8, thesis 4.1", 25, changing=True)

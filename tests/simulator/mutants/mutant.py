@@ -18,7 +18,7 @@ from typing import Any
 from unittest import mock
 
 from replidict.options import Options
-from tests.simulator.scenarios import Scenario
+from tests.simulator.scenarios.basics import Scenario
 
 type Replacements = Iterator[tuple[Any, str, Any]]
 

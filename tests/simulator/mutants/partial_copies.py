@@ -10,8 +10,8 @@ from replidict.node.deadline_history import DeadlineHistory
 from replidict.node.serving import effect_feed, pending_queries
 from replidict.node.serving.copy_feed import CopyFeed
 from replidict.node.serving.effect_feed import EffectFeed
-from tests.simulator import partial_copy_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import partial_copies as scenarios
 
 # -- linearizable reads -----------------------------------------------------------------------------------------------
 

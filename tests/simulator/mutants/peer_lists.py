@@ -15,8 +15,8 @@ from replidict.raft.policy.founding import Newcomer
 from replidict.raft.reconfiguration import Reconfiguration
 from replidict.raft.state import RaftState
 from replidict.storage.member_record import MemberRecord
-from tests.simulator import peer_list_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import peer_lists as scenarios
 
 # -- creating a cluster -----------------------------------------------------------------------------------------------
 

@@ -2,8 +2,8 @@
 
 from replidict.fsm.size import quotas
 from replidict.fsm.size.eviction import Evictor
-from tests.simulator import quota_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import quotas as scenarios
 
 
 class _InOrderOfArrival(dict):

@@ -11,8 +11,8 @@ from replidict.raft import divergence, install_snapshot
 from replidict.raft.engine import Engine
 from replidict.raft.links import Links
 from replidict.raft.roster import Roster
-from tests.simulator import repair_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import repairs as scenarios
 
 
 def _as_if(fields):

@@ -11,8 +11,8 @@ from replidict.client.transfers import Transfers
 from replidict.local_copy.congestion import Congestion
 from replidict.raft.policy import handover, slow_links
 from replidict.raft.policy.slow_links import SlowLinks
-from tests.simulator import slow_link_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import slow_links as scenarios
 
 
 @mutant("node judge 3", scenario=scenarios.large_messages_miss_the_node)

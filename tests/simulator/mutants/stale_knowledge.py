@@ -8,8 +8,8 @@ from replidict.raft.install_snapshot import InstallSnapshot
 from replidict.raft.peer import Peer
 from replidict.raft.read_index import ReadIndex
 from replidict.raft.state import QuorumRounds
-from tests.simulator import stale_knowledge_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import stale_knowledge as scenarios
 
 
 @mutant("fig. 2", scenario=scenarios.a_leader_forgets_what_followers_had_in_its_last_term, nodes=5)

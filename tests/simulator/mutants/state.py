@@ -14,9 +14,10 @@ from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.engine import Engine
 from replidict.raft.forwarding import Forwarding
 from replidict.storage.last_run import LastRun
-from tests.simulator import expiry_scenarios, scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 from tests.simulator.network import SimulatedTransport
+from tests.simulator.scenarios import basics as scenarios
+from tests.simulator.scenarios import expiry as expiry_scenarios
 
 
 @mutant("plain reads", 25)

@@ -8,8 +8,8 @@ import msgspec
 from replidict.fsm.outcomes import KeyChange
 from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy.watch_history import Cursor, Found, History, Waiters
-from tests.simulator import watch_scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
+from tests.simulator.scenarios import watches as watch_scenarios
 
 
 @mutant("No missed changes", scenario=watch_scenarios.watchers_are_told_all)

@@ -8,10 +8,10 @@ from replidict.local_copy.proposals import Write
 from replidict.local_copy.reads import Read
 from replidict.storage import last_run
 from replidict.testing.simulator.loop import Violation
-from tests.simulator.check_watches import LEASED
 from tests.simulator.checked_cluster import Cluster, cluster_of
+from tests.simulator.checks.watches import LEASED
 from tests.simulator.machines import Machine
-from tests.simulator.scenarios import until, wait_for_leader
+from tests.simulator.scenarios.basics import until, wait_for_leader
 
 OUTAGE = 100.0
 

@@ -6,7 +6,7 @@ from itertools import permutations
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.machines import Machine
-from tests.simulator.scenarios import leader, until, wait_for_leader, without_handovers
+from tests.simulator.scenarios.basics import leader, until, wait_for_leader, without_handovers
 
 
 def _a_leader_without_lease(cluster: Cluster) -> Machine:

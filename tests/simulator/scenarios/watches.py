@@ -7,7 +7,7 @@ from replidict.fsm.values.codec import encode, encode_key
 from replidict.local_copy.proposals import Write
 from replidict.local_copy.watch_history import Interest
 from tests.simulator.checked_cluster import Cluster
-from tests.simulator.scenarios import until, wait_for_leader
+from tests.simulator.scenarios.basics import until, wait_for_leader
 from tests.simulator.watchers import LAGS, Watcher
 
 

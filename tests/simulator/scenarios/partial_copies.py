@@ -12,8 +12,8 @@ from replidict.node.serving.copy_feed import CopyFeed
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import connected, hold_lock, wait
-from tests.simulator.connected_scenarios import put_through, start_with_listeners
-from tests.simulator.scenarios import put, until
+from tests.simulator.scenarios.basics import put, until
+from tests.simulator.scenarios.connected import put_through, start_with_listeners
 
 
 def _with_a_process(cluster: Cluster):

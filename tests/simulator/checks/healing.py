@@ -15,8 +15,8 @@ from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import DEFAULT_CODEC, encode, encode_key
 from replidict.storage.store import Store
 from replidict.testing.simulator.loop import Violation
-from tests.simulator.check_states import state_digest
 from tests.simulator.checked_cluster import Cluster
+from tests.simulator.checks.states import state_digest
 from tests.simulator.clients import Call, Client, History, Workload
 from tests.simulator.disk import disk_of
 from tests.simulator.machines import Machine

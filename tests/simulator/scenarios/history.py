@@ -5,7 +5,7 @@ from dataclasses import replace
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.machines import Machine
-from tests.simulator.scenarios import put, until, wait_for_leader
+from tests.simulator.scenarios.basics import put, until, wait_for_leader
 
 
 def _start(cluster: Cluster) -> tuple[Machine, list[Machine]]:

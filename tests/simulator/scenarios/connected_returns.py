@@ -3,8 +3,8 @@
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import ConnectedProcess, both_ways, connected, wait
-from tests.simulator.connected_scenarios import put_through, start_with_listeners
-from tests.simulator.scenarios import until
+from tests.simulator.scenarios.basics import until
+from tests.simulator.scenarios.connected import put_through, start_with_listeners
 
 MTU = 1400
 

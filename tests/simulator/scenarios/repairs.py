@@ -10,13 +10,13 @@ from replidict.node.repair.files import MEMBER, MemberFacts, read_record, write_
 from replidict.node.repair.steps import Repair
 from replidict.storage.directory import DIVERGED, FILE_NAME
 from replidict.storage.high_water_mark import HighWaterMark
-from tests.simulator.autopilot_scenarios import expect, join, links, members, wait, write
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clones import Clone
 from tests.simulator.damaged_machine import DamagedMachine, compact, start
 from tests.simulator.machines import CountingDisk, Machine, Observer
-from tests.simulator.member_scenarios import complete_change, request_change
-from tests.simulator.scenarios import put, until, wait_for_leader
+from tests.simulator.scenarios.autopilot import expect, join, links, members, wait, write
+from tests.simulator.scenarios.basics import put, until, wait_for_leader
+from tests.simulator.scenarios.members import complete_change, request_change
 
 
 def repaired(cluster: Cluster, machine: Machine, crash_at: float = inf) -> DamagedMachine:

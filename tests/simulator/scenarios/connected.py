@@ -13,7 +13,7 @@ from replidict.local_copy.reads import Read
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import ConnectedProcess, Listeners, both_ways, connected, finds, hold_lock, wait
-from tests.simulator.scenarios import put, until, wait_for_leader
+from tests.simulator.scenarios.basics import put, until, wait_for_leader
 
 RATE = 20_000.0
 """A bandwidth in bytes per second."""

@@ -10,7 +10,7 @@ from replidict.messages.peer_messages import Propose
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster, cluster_of
 from tests.simulator.machines import Machine
-from tests.simulator.scenarios import _around, leader, until, wait_for_leader
+from tests.simulator.scenarios.basics import _around, leader, until, wait_for_leader
 
 
 def _set(machine: Machine, key: str, ttl: float) -> None:

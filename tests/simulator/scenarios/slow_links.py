@@ -14,8 +14,8 @@ from replidict.messages.queries import Pairs
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import both_ways, connected, hold_lock, wait
-from tests.simulator.connected_scenarios import put_through, start_with_listeners
-from tests.simulator.scenarios import leader, put, until, wait_for_leader
+from tests.simulator.scenarios.basics import leader, put, until, wait_for_leader
+from tests.simulator.scenarios.connected import put_through, start_with_listeners
 
 MTU = 1400
 SIZE = 2000

@@ -12,7 +12,7 @@ The cost of each check is proportional to what has changed.
 - Membership: members change one at a time. A voter makes the change, starting from a committed configuration. Every
   node uses the last configuration in its log. A replaced disk counts as a new member, and begins without a vote. Only
   removed nodes stop because they are no longer members.
-- Never a live member evicted, and never weaker: see `check_autopilot`.
+- Never a live member evicted, and never weaker: see `checks.autopilot`.
 - Determinism: nodes with the same applied index have the same state, including the order of keys and the sessions,
   whether they replayed the log or loaded the state.
 - Durability: what a node acknowledges is on its disk.
@@ -22,7 +22,7 @@ The cost of each check is proportional to what has changed.
   raised, and no level is raised before every member knows it.
 - Watches: a watcher gets every change once, completely and in order, or an error if changes were lost.
 - History: the log keeps an entry until a segment has it, and replaying the history gives the state.
-- Expiry, locks and fences: see `check_coordination`.
+- Expiry, locks and fences: see `checks.coordination`.
 - Freshness and leases: a node that considers itself up to date, or holds a lease, is right.
 - Plain reads: what a node shows never goes back, even after a restart.
 - After a close: a node that was closed is readable without a leader, unless it had hidden keys ahead of the log.
@@ -46,15 +46,15 @@ from replidict.messages.peer_messages import (
 from replidict.storage import schema
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import nothing
-from tests.simulator.check_autopilot import AutopilotChecks
-from tests.simulator.check_coordination import CoordinationChecks
-from tests.simulator.check_elections import ElectionChecks
-from tests.simulator.check_history import HistoryChecks
-from tests.simulator.check_levels import LevelChecks
-from tests.simulator.check_logs import LogChecks
-from tests.simulator.check_members import MemberChecks
-from tests.simulator.check_states import StateChecks
-from tests.simulator.check_watches import WatchChecks
+from tests.simulator.checks.autopilot import AutopilotChecks
+from tests.simulator.checks.coordination import CoordinationChecks
+from tests.simulator.checks.elections import ElectionChecks
+from tests.simulator.checks.history import HistoryChecks
+from tests.simulator.checks.levels import LevelChecks
+from tests.simulator.checks.logs import LogChecks
+from tests.simulator.checks.members import MemberChecks
+from tests.simulator.checks.states import StateChecks
+from tests.simulator.checks.watches import WatchChecks
 from tests.simulator.disk import Write, disk_of
 from tests.simulator.machines import Machine, Observer
 lazy from tests.simulator.checked_cluster import Cluster

@@ -10,8 +10,8 @@ from replidict.raft.configurations import MemberSet
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.hosts import PeerHost, PeerSite
-from tests.simulator.member_scenarios import complete_change, request_change
-from tests.simulator.scenarios import Scenario, leader, put, until
+from tests.simulator.scenarios.basics import Scenario, leader, put, until
+from tests.simulator.scenarios.members import complete_change, request_change
 
 LONG = 10.0
 """Longer than a replacement or the creation of a cluster takes, in simulated seconds."""

@@ -13,9 +13,9 @@ from replidict.fsm.outcomes import BatchApplied, Outcome
 from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy.dict_copy import LEADER_WAIT
 from replidict.testing.simulator.loop import Violation
-lazy from tests.simulator.check_logs import LogChecks
-lazy from tests.simulator.check_watches import WatchChecks
 lazy from tests.simulator.checked_cluster import Cluster
+lazy from tests.simulator.checks.logs import LogChecks
+lazy from tests.simulator.checks.watches import WatchChecks
 lazy from tests.simulator.machines import Machine
 
 _encode = msgspec.msgpack.Encoder().encode

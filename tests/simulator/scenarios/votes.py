@@ -7,10 +7,10 @@ from replidict.local_copy.proposals import Write
 from replidict.messages.peer_messages import AppendEntries
 from replidict.options import HAND_OVER_WITHIN, Options
 from replidict.testing.simulator.machine import SimulatedNode
-from tests.simulator.autopilot_scenarios import actions, begin_closing, expect, join, members, start, wait, write
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.machines import Machine
-from tests.simulator.scenarios import put, until
+from tests.simulator.scenarios.autopilot import actions, begin_closing, expect, join, members, start, wait, write
+from tests.simulator.scenarios.basics import put, until
 
 SOON = 4.0
 """A short `replace_after`."""

@@ -10,8 +10,8 @@ from replidict.storage.archive.places import Folder
 from replidict.storage.archive.replay import Replay
 from replidict.storage.archive.sources import Contents
 from replidict.testing.simulator.loop import Violation
-lazy from tests.simulator.check_states import StateChecks
 lazy from tests.simulator.checked_cluster import Cluster
+lazy from tests.simulator.checks.states import StateChecks
 lazy from tests.simulator.machines import Machine
 
 CATCHING_UP = 5.0

@@ -1,9 +1,9 @@
 """Scenarios in which members change their addresses. `moves` has the random runs."""
 
-from tests.simulator import autopilot_scenarios as autopilot
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clones import Clone
-from tests.simulator.scenarios import leader, until
+from tests.simulator.scenarios import autopilot
+from tests.simulator.scenarios.basics import leader, until
 
 
 def start(cluster: Cluster, standbys: int) -> None:

@@ -10,7 +10,7 @@ from tests.simulator import limits
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.disk import Fault, disk_of
 from tests.simulator.machines import Machine
-from tests.simulator.scenarios import _around, put, until, wait_for_leader
+from tests.simulator.scenarios.basics import _around, put, until, wait_for_leader
 
 
 @contextmanager

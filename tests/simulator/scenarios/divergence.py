@@ -18,7 +18,7 @@ from replidict.storage.directory import DIVERGED
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.machines import Machine
-from tests.simulator.scenarios import put, until, wait_for_leader
+from tests.simulator.scenarios.basics import put, until, wait_for_leader
 
 WITHIN = 10.0
 """How soon after a write a node that differs must stop, in simulated seconds."""

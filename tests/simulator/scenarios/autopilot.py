@@ -15,8 +15,8 @@ from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import CLUSTER_ID, SimulatedNode
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.machines import Machine
-from tests.simulator.member_scenarios import complete_change, request_change
-from tests.simulator.scenarios import leader, put, until, wait_for_leader, without_handovers
+from tests.simulator.scenarios.basics import leader, put, until, wait_for_leader, without_handovers
+from tests.simulator.scenarios.members import complete_change, request_change
 
 REPLACE_AFTER = 15.0
 FORGET_AFTER = 25.0

@@ -13,7 +13,7 @@ from replidict.testing.simulator.loop import Violation
 from tests.simulator import limits
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.machines import Machine
-from tests.simulator.scenarios import _around, leader, put, until, wait_for_leader
+from tests.simulator.scenarios.basics import _around, leader, put, until, wait_for_leader
 
 QUICK_COMPACTION = (state_table, "GATHER_ENTRIES", 2)
 

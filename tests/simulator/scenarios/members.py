@@ -19,7 +19,7 @@ from tests.simulator.all_faults import back_up
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.machines import Machine
 from tests.simulator.operators import Operator
-from tests.simulator.scenarios import leader, put, until, wait_for_leader, without_handovers
+from tests.simulator.scenarios.basics import leader, put, until, wait_for_leader, without_handovers
 
 type Reply = list[tuple[Verdict, str]]
 

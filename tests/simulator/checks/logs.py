@@ -6,8 +6,8 @@ from replidict.messages.peer_messages import AppendReply, SnapshotReply
 from replidict.storage import schema
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.disk import Row, Write, disk_of
-lazy from tests.simulator.check_members import MemberChecks
 lazy from tests.simulator.checked_cluster import Cluster
+lazy from tests.simulator.checks.members import MemberChecks
 lazy from tests.simulator.machines import Machine
 
 

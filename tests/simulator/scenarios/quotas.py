@@ -14,7 +14,7 @@ from replidict.testing.simulator.loop import Violation
 from replidict.version import THIS, Release
 from tests.simulator import limits
 from tests.simulator.checked_cluster import Cluster
-from tests.simulator.scenarios import put, until, wait_for_leader
+from tests.simulator.scenarios.basics import put, until, wait_for_leader
 
 
 def _set_quota(cluster: Cluster, prefix: str, max_bytes: int) -> None:

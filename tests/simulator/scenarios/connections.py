@@ -5,7 +5,7 @@ from replidict.testing.simulator.network import SILENCE_TIMEOUT
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clones import Clone
 from tests.simulator.machines import Machine
-from tests.simulator.scenarios import leader, put, until, wait_for_leader
+from tests.simulator.scenarios.basics import leader, put, until, wait_for_leader
 
 
 def _started(cluster: Cluster) -> list[Machine]:

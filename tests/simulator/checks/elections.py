@@ -4,9 +4,9 @@ from replidict.messages.peer_messages import Message
 from replidict.storage import schema
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.disk import disk_of
-lazy from tests.simulator.check_logs import LogChecks
-lazy from tests.simulator.check_members import MemberChecks
 lazy from tests.simulator.checked_cluster import Cluster
+lazy from tests.simulator.checks.logs import LogChecks
+lazy from tests.simulator.checks.members import MemberChecks
 lazy from tests.simulator.machines import Machine
 
 

@@ -12,8 +12,8 @@ from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import Listeners, SimulatedEnd
 from tests.simulator.disk import disk_of
 from tests.simulator.machines import Machine
-from tests.simulator.member_scenarios import request_change
-from tests.simulator.scenarios import until, wait_for_leader
+from tests.simulator.scenarios.basics import until, wait_for_leader
+from tests.simulator.scenarios.members import request_change
 
 
 def _about_to_rise(cluster: Cluster) -> tuple[Machine, Machine, Machine]:

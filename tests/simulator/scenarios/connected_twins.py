@@ -7,8 +7,8 @@ from replidict.local_copy.proposals import Write
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import ConnectedProcess, both_ways, connected, hold_lock, wait
-from tests.simulator.connected_scenarios import put_through, start_with_listeners, twin_of
-from tests.simulator.scenarios import until, wait_for_leader
+from tests.simulator.scenarios.basics import until, wait_for_leader
+from tests.simulator.scenarios.connected import put_through, start_with_listeners, twin_of
 
 TTL = 10.0
 

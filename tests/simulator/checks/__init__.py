@@ -1,0 +1,1 @@
+"""What a simulated cluster is checked for: `invariants` after every step, and `healing` after the last fault."""
