@@ -47,6 +47,7 @@ from tests.simulator.hosts import PeerHost, PeerSite, Volume
 from tests.simulator.machines import World
 from tests.simulator.scenarios.basics import put
 from tests.simulator.scenarios.members import request_change
+from tests.support.storage import all_entries
 
 INVARIANTS = {
     "second cluster": "a second cluster or history has begun, although a listed node has the data",
@@ -359,7 +360,7 @@ class Story:
             self._awaits_voters = False
         if directory.cluster_id:
             self._gone |= set(self.addresses) - engine.state.committed_members.all
-        for entry in log.entries_from(log.start.index + 1, sys.maxsize):
+        for entry in all_entries(log):
             if entry.index <= engine.state.commit_index:  # two histories may have the same terms
                 directory.committed[entry.index] = entry.term, entry.command
         directory.known_ids = frozenset({*engine.store.member.pins.node_ids.values(), *members.node_ids.values()})

@@ -111,3 +111,12 @@ def test_a_restored_node_must_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FirstMajority, "step", lambda self: None)
     with pytest.raises(Violation, match="alone"), story_after("a", Search(is_restored=True)):
         pass
+
+
+def test_a_story_sees_committed_entries_that_are_only_on_disk(monkeypatch):
+    """The checker compares whole logs, also if a node has dropped its applied entries from memory."""
+    monkeypatch.setattr("replidict.storage.log.MEMORY_BYTES", 0)
+    monkeypatch.setattr("replidict.storage.log.ROWS_AT_ONCE", 1)
+    with story_after("abc", Search()) as story:
+        commit_index = story.machines["a"].node.engine.state.commit_index
+        assert sorted(story.directories["a"][-1].committed) == list(range(1, commit_index + 1))

@@ -22,6 +22,7 @@ from replidict.messages.peer_messages import Entry
 from replidict.storage import schema
 from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME, Directory, founded_by
+from replidict.storage.log import CachedLog
 from replidict.storage.offline import inspect
 from replidict.storage.scrubber import Scrubber
 from replidict.storage.snapshot import Snapshot, create
@@ -30,6 +31,14 @@ from replidict.storage.store import Store
 encode = DEFAULT_CODEC.encode
 WAL = f"{FILE_NAME}-wal"
 FRAME = 24 + 4096  # bytes of a frame in the write-ahead log
+
+
+def all_entries(log: CachedLog) -> list[Entry]:
+    """Return the whole log. One call of `entries_from` may return fewer entries, if some are only on disk."""
+    entries: list[Entry] = []
+    while more := log.entries_from(log.start.index + 1 + len(entries), sys.maxsize):
+        entries += more
+    return entries
 
 
 class Rig:
@@ -143,9 +152,7 @@ class Rig:
 
     def everything(self) -> tuple[Any, ...]:
         """Return all state that a restart must not change."""
-        entries = self.log.entries_from(self.log.start.index + 1, 1 << 62)
-        while entries and entries[-1].index < self.log.last_index:
-            entries += self.log.entries_from(entries[-1].index + 1, 1 << 62)
+        entries = all_entries(self.log)
         items = [(key, item.value, item.revision, item.position) for key, item in self.machine.items.items()]
         vote = (self.store.member.term, self.store.member.voted_for)
         end = (self.log.last_index, self.log.last_term)
