@@ -2,8 +2,8 @@
 
 import logging
 import shlex
+import weakref
 from typing import Any
-from weakref import WeakValueDictionary
 
 from replidict import NotCommitted, OutcomeUnknown, ReplicatedDict
 from replidict.api.for_adapters.dicts import full_prefix
@@ -13,7 +13,8 @@ from replidict.errors import MissingRight, before_writing
 
 logger = logging.getLogger(__name__)
 
-_ensured: WeakValueDictionary[tuple[int, str, int], ReplicatedDict[str, Any]] = WeakValueDictionary()
+_ensured: dict[tuple[int, str, int], object] = {}
+"""The quotas that `ensure_quota` has dealt with, by the id of their dict, their prefix and their size."""
 
 
 def ensure_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int) -> None:
@@ -24,34 +25,39 @@ def ensure_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int) -> No
     Call this before each write. It asks the cluster only the first time, and raises `NotCommitted` if the cluster
     doesn't answer.
     """
-    if (id(d), prefix, max_bytes) in _ensured:
+    key = id(d), prefix, max_bytes
+    if key in _ensured:
         return
     with before_writing():
-        current_quota = next((each for each in d.quotas() if each.prefix == prefix), None)
-    evicts = current_quota is not None and current_quota.evict
-    if current_quota is None or not evicts or current_quota.max_bytes != max_bytes:
-        _set_quota(d, prefix, max_bytes, evicts)
-    else:
+        evicting_sizes = {each.prefix: each.max_bytes for each in d.quotas() if each.evict}
+    was_set = evicting_sizes.get(prefix) != max_bytes and _try_to_set(d, prefix, max_bytes)
+    # Several threads may get here, and only the first warns. The entry goes with the dict, whose id can be reused.
+    entry = weakref.ref(d, lambda _: _ensured.pop(key, None))
+    is_first = _ensured.setdefault(key, entry) is entry
+    if is_first and not was_set:
+        if prefix not in evicting_sizes:
+            _warn_of_missing_quota(full_prefix(d, prefix), max_bytes)
         warn_of_quota_size(d, prefix)
-    _ensured[id(d), prefix, max_bytes] = d
 
 
-def _set_quota(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int, evicts_already: bool) -> None:
-    """Set an evicting quota. A token can't, so it only warns if the prefix has none."""
+def _try_to_set(d: ReplicatedDict[str, Any], prefix: str, max_bytes: int) -> bool:
+    """Set an evicting quota. Returns False if the dict was opened with a token, which may not do that."""
     try:
         d.set_quota(prefix, max_bytes, evict=True)
     except MissingRight:
-        if not evicts_already:
-            whole = full_prefix(d, prefix)
-            logger.warning(
-                "the keys under %r have no evicting quota of their own, because a token can't set one. Let it write "
-                "that prefix, and run this with the cluster's secret: %s",
-                whole,
-                _command("set", whole, str(max_bytes), "--evict"),
-            )
-        warn_of_quota_size(d, prefix)
+        return False
     except OutcomeUnknown as error:
         raise NotCommitted("this write was not sent, because no majority confirmed its quota in time") from error
+    return True
+
+
+def _warn_of_missing_quota(prefix: str, max_bytes: int) -> None:
+    logger.warning(
+        "the keys under %r have no evicting quota of their own, because a token can't set one. Let it write that "
+        "prefix, and run this with the cluster's secret: %s",
+        prefix,
+        _command("set", prefix, str(max_bytes), "--evict"),
+    )
 
 
 def eviction_refusal(victims: str, quota_prefix: str) -> str:

@@ -2,6 +2,7 @@
 
 import copy
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, nullcontext
 
@@ -496,6 +497,23 @@ def test_max_bytes_evicts_only_results(node, url, caplog):
     assert parts[0].state == "PENDING" and caplog.text.count("results now last only about") == 1
     finish_part(app, 1)
     assert take_sent_arguments(app) == [[0, [1]]] and app.GroupResult.restore("inner") == parts[1]
+
+
+def test_threads_that_find_no_quota_together_warn_once(node, token_url, caplog, monkeypatch):
+    """The first results of a worker's threads may all be stored at the same moment."""
+    both_are_there = threading.Barrier(2, timeout=TIMEOUT)
+    set_quota = ReplicatedDict.set_quota
+
+    def set_quota_together(*arguments, **options):
+        both_are_there.wait()
+        set_quota(*arguments, **options)
+
+    monkeypatch.setattr(ReplicatedDict, "set_quota", set_quota_together)
+    quota = result_quota.quota_of(app_for(f"{token_url}&max_bytes=1MiB").backend._cluster)
+    with ThreadPoolExecutor(2) as threads:
+        for future in [threads.submit(quota.ensure) for _ in range(2)]:
+            future.result()
+    assert caplog.text.count("replidict quota set celery/results/") == 1
 
 
 def test_who_sets_the_quota(node, url, token_url, caplog):
