@@ -310,11 +310,12 @@ def test_a_space_within_a_name_says_nothing_of_the_cells():
     assert read('sku,"price, net"\na, 3\n') == {"a": {"price, net": " 3"}}
 
 
-@pytest.mark.parametrize("row", ["17,ann,hunter", "ann,hunter", ",ann,hunter", "PASSWORD=hunter"])
-def test_a_row_of_data_is_not_listed_as_the_columns(row):
+@pytest.mark.parametrize("below", ["{row}", "Bob,bob,pw", "Bob,bob,1234", "Bob\t1\t2", "Bob"])
+@pytest.mark.parametrize("row", ["17,ann,hunter", ",ann,hunter", '"",17,"hunter"', "\thunter", "PASSWORD=hunter"])
+def test_a_row_of_data_is_not_listed_as_the_columns(row, below):
     """Databases export tables without a header by default, and a value may be a secret."""
     with pytest.raises(InvalidFile, match="no column 'sku'") as caught:
-        read(f"\n{row}\n{row}\n")
+        read(f"{row}\n{below.format(row=row)}\n")
     assert "hunter" not in str(caught.value)
 
 
@@ -337,6 +338,7 @@ def test_a_file_may_have_only_keys():
         ('sku\t12"\n1\t"Hello\t\n2\t12"\n', "line 2: a quote opens a cell that ends on line 3"),
         ('sku|a\n1|"Hello\n2|12"\n', "line 2: a quote opens a cell that ends on line 3"),
         (",people,area\nNorway,5.5,385\n", r"It has '', 'people', 'area'\. For the row labels, give --key"),
+        (",capital\nNorway,Oslo\n", 'Check --key.* A first column without a name is --key ""'),
         ('"sku"\t"name"\n"a"\t"Tea"\t"mild"\n', "line 2: this row has 3 cells"),
         ("sku,,n\na,,1\nb,x,2\n", "line 3: column 2 has a value, but no name"),
         (CLEAN + "\n\nD,Pot\n", "line 8: this row has 2 cells, but the header on line 1 names 3"),
