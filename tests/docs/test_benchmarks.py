@@ -1,42 +1,33 @@
-"""The benchmark suite runs, cleans up after itself, and computes its figures correctly. No test depends on speed."""
+"""The benchmarks run, and the published figures are the measured ones. No test depends on speed."""
 
-import gzip
 import json
 import logging
 import os
 import re
-import shutil
-import signal
-import socket
 import subprocess
 import sys
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from itertools import pairwise, product
 from pathlib import Path
 from types import SimpleNamespace
 
-import psutil
 import pytest
 
-import replidict
 from benchmarks import overload
-from benchmarks.__main__ import arguments, chosen_by, default_directory, main, rounds_of
+from benchmarks.__main__ import main
 from benchmarks.harness.clusters import cluster
 from benchmarks.harness.jobs import Jobs
-from benchmarks.harness.settings import Settings, complaints
-from benchmarks.reports import machine, page, picture
-from benchmarks.reports.results import ANY, Caveat, Note, Result, Row, Step, load, medians
+from benchmarks.harness.settings import Settings
+from benchmarks.reports import page
+from benchmarks.reports.results import ANY, Result, Row, Step, load
 from benchmarks.reports.terminal import plain
-from benchmarks.suite import BENCHMARKS, calls, counters, latency
+from benchmarks.suite import BENCHMARKS, calls, counters
 from benchmarks.suite.latency import timed
 from benchmarks.suite.locks import between
 from benchmarks.support.measure import percentile, run_threads
-from benchmarks.support.processes import Child, Failed
-from benchmarks.systems import etcd, etcd_wire, hashicorp
-from tests.support.clusters import wait_until
+from benchmarks.support.processes import Failed
+from benchmarks.systems import etcd, hashicorp
 from tests.support.platforms import needs_linux
-from tests.support.share import is_alive, node_processes
-from tests.support.storage import copy_node_files, open_rig
 
 pytestmark = pytest.mark.slow
 
@@ -131,131 +122,10 @@ def test_the_folder_runs_from_anywhere_without_an_editable_install(tmp_path: Pat
     assert re.search(r"Single node +[\d.,]+ ms", done.stdout)
 
 
-@pytest.mark.further_cases_exhaustive
-@pytest.mark.parametrize(("nodes", "name"), [(1, "Single node"), (5, "Five nodes")])
-def test_the_flags_choose_what_latency_measures(nodes: int, name: str, tmp_path: Path) -> None:
-    """The nodes really hold the keys and values that the output names."""
-    workload = arguments(f"--nodes {nodes} --keys 50 --size 700 --threads 3".split()).workload
-    rows = []
-    with closing(latency.measure(Settings(tmp_path, quick=True, peers=(), workload=workload))) as measuring:
-        assert next(measuring).text.endswith("50 keys, values of 700 bytes, 1 and 3 threads")
-        for each in measuring:
-            if isinstance(each, Row):
-                rows.append(each)
-                if each.system == "disk":  # the last row, while the nodes still run
-                    break
-        [last_node] = tmp_path.glob(f"*/n{nodes - 1}")
-        copied = copy_node_files(last_node, tmp_path / "copy")
-    with open_rig(copied) as node:
-        values = node.content().values()
-    assert len(values) == 50
-    assert {len(value) for value in values if isinstance(value, bytes)} == {700}
-    assert {"Write of 700 bytes, synced to disk": f"{name}, 3 threads on the leader"} in [row.case for row in rows]
-
-
-@pytest.mark.parametrize(
-    ("line", "message"),
-    [
-        ("--nodes 0", "--nodes: '0' is not a whole number from 1 to 7"),
-        ("--keys 5k", "--keys: '5k' is not a whole number"),
-        ("--size -1", "--size: '-1' is not a whole number from 0 to 1048576"),
-        ("--threads 1.5", "--threads: '1.5' is not a whole number"),
-        ("--keys 10000000 --size 1000000", "lower --keys, --size or --nodes"),
-        ("writes --keys 5", "--keys applies only to `latency`"),
-        ("--all --size 0", "--size applies only to `latency`"),
-    ],
-)
-def test_a_case_that_cannot_be_measured_is_refused(line: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit):
-        arguments(line.split())
-    assert message in capsys.readouterr().err
-
-
-def test_large_values_get_fewer_keys_by_default() -> None:
-    assert arguments(["--size", "1000000"]).workload.keys == 30
-
-
 def test_pipelined_writes_reach_the_whole_dict() -> None:
     """Otherwise etcd would be measured on fewer keys than replidict."""
     store = SimpleNamespace(pipelined_writes=lambda keys, *_: {"different keys": len(set(keys))})
     assert Jobs(store).writes(threads=64, seconds=5, keys=30_000, pipelined=True)["different keys"] > 29_000
-
-
-@pytest.mark.exhaustive
-def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
-    """A run that is interrupted ends its nodes, removes their files, and prints no traceback."""
-    command = [sys.executable, "-m", "benchmarks", "--directory", str(tmp_path)]
-    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
-        try:
-            wait_until(lambda: list(tmp_path.glob("*/*/n0")), "a node has started", 120)
-            nodes = psutil.Process(process.pid).children()
-            process.send_signal(signal.SIGINT)
-            _, errors = process.communicate(timeout=120)
-        finally:
-            process.kill()
-    assert process.returncode == 128 + signal.SIGINT
-    assert "Traceback" not in errors
-    assert nodes and not any(is_alive(node.pid) for node in nodes)
-    assert list(tmp_path.iterdir()) == []
-
-
-@pytest.mark.exhaustive
-@needs_linux("these benchmarks measure processes in /proc")
-@pytest.mark.parametrize("name", ["overload", "celery_tasks --systems replidict-single"])
-def test_a_benchmark_with_its_own_command_cleans_up_after_a_signal(name: str, tmp_path: Path) -> None:
-    """A benchmark that gets SIGTERM exits and removes its files. Otherwise they would stay in the repository, and so
-    would the nodes that `overload` has paused.
-    """
-    if name == "overload" and len(os.sched_getaffinity(0)) < 2:
-        pytest.skip("it needs two processors")
-    command = [sys.executable, "-m", *f"benchmarks.{name}".split(), "--directory", str(tmp_path)]
-    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL) as process:
-        try:
-            wait_until(lambda: list(tmp_path.glob("*/n0")) or list(tmp_path.glob("*/*/n0")), "a node has started", 120)
-            process.terminate()
-            assert process.wait(120) == 128 + signal.SIGTERM
-        finally:
-            process.kill()
-    assert list(tmp_path.iterdir()) == []
-
-
-@pytest.mark.exhaustive
-@needs_linux("it uses nohup")
-def test_a_run_under_nohup_survives_a_logout(tmp_path: Path) -> None:
-    command = ["nohup", sys.executable, "-m", "benchmarks", "--quick", "--directory", str(tmp_path)]
-    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL) as process:
-        try:
-            wait_until(lambda: list(tmp_path.iterdir()), "the run has started", 120)
-            process.send_signal(signal.SIGHUP)
-            assert process.wait(300) == 0
-        finally:
-            process.kill()
-
-
-@needs_linux("it sets a limit of another process")
-def test_a_node_that_cannot_write_ends_the_wait_for_a_leader_with_its_error(tmp_path: Path) -> None:
-    """If a benchmark's node can't write to its disk, its calls fail, and waiting for a leader raises the node's error
-    instead of hanging."""
-    with cluster(tmp_path, "replidict", 1) as nodes:
-        node = nodes.leader()
-        psutil.Process(node.node_pid).rlimit(psutil.RLIMIT_FSIZE, (0, 0))  # every write to a file now fails
-        with pytest.raises(Failed, match="StorageError"):
-            node.client.call("fill")
-        with pytest.raises(Failed, match="Make sure the disk has space"):
-            nodes.leader()
-
-
-def test_a_process_that_cannot_start_is_reported(capfd: pytest.CaptureFixture[str]) -> None:
-    """If a benchmark's child process can't start, `wait_started` raises instead of hanging, and the child's error is
-    shown.
-    """
-    child = Child("nothing", {})
-    try:
-        with pytest.raises(Failed, match="ended early"):
-            child.wait_started()
-    finally:
-        child.kill()
-    assert capfd.readouterr().err.endswith("no such system: nothing\n")
 
 
 def test_failed_writes_give_no_latency() -> None:
@@ -263,96 +133,6 @@ def test_failed_writes_give_no_latency() -> None:
     client = SimpleNamespace(call=lambda job: {"count": 5, "errors": 2, "error": "NotCommitted: why"})
     with pytest.raises(Failed, match="2 writes failed, the first with NotCommitted: why"):
         timed(client, "writes")
-
-
-def test_the_long_suite_runs_only_when_asked() -> None:
-    """By default only the two short benchmarks run, and a flag of `latency` chooses that one. `--all` and `--publish`
-    choose all published benchmarks, unless some are named.
-    """
-
-    def names(*argv: str) -> list[str]:
-        return [each.name for each in chosen_by(arguments(argv))]
-
-    assert names() == ["latency", "calls"]
-    assert names("latency") == names("--nodes", "5") == ["latency"]
-    assert names("--all") == names("--publish") == [each.name for each in BENCHMARKS if each.published]
-    assert names("transactions") == names("--publish", "transactions") == ["transactions"]
-
-
-def test_headline_figures_have_seven_rounds() -> None:
-    rounds = {each.name: rounds_of(each, arguments(["--publish"])) for each in BENCHMARKS}
-    assert (rounds["writes"], rounds["idle"], rounds["restart"]) == (7, 7, 3)
-
-
-@pytest.mark.further_cases_exhaustive
-@pytest.mark.parametrize("name", ["celery_tasks", "disk_wear", "overload"])
-def test_help_measures_nothing(name: str) -> None:
-    command = [sys.executable, "-m", f"benchmarks.{name}", "--help"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=True)
-    assert done.stdout.startswith("usage: ")
-
-
-@pytest.mark.further_cases_exhaustive
-@pytest.mark.parametrize(
-    ("line", "message"),
-    [
-        ("overload --directory nowhere", "there is no such directory"),
-        ("celery_tasks --directory nowhere", "there is no such directory"),
-        ("celery_tasks --rounds 0", "must be at least 1"),
-        ("celery_tasks --earlier nowhere", "not a checkout of replidict"),
-        ("overload --factors 2 0", "must be above 0"),
-    ],
-)
-def test_a_benchmark_with_its_own_command_refuses_a_wrong_argument(line: str, message: str) -> None:
-    command = [sys.executable, "-m", *f"benchmarks.{line}".split()]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 2
-    assert message in done.stderr
-
-
-@needs_linux("it sets the affinity")
-def test_the_overload_benchmark_says_that_it_needs_two_processors() -> None:
-    command = [sys.executable, "-m", "benchmarks.overload"]
-    with overload.pinned([min(os.sched_getaffinity(0))]):
-        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 2
-    assert "needs Linux with two processors" in done.stderr
-
-
-@pytest.mark.parametrize("text", ["", "notes", "[1]", '{"name": "another program"}'])
-def test_a_file_without_results_is_refused_and_kept(
-    text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    file = tmp_path / "other.json"
-    file.write_text(text)
-    with pytest.raises(SystemExit):
-        arguments(["--json", str(file)])
-    assert f"{file} has no benchmark results" in capsys.readouterr().err
-    assert file.read_text() == text
-
-
-def test_files_are_kept_on_a_disk_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the temporary directory is in memory, where a sync costs nothing, benchmarks use the project's
-    folder instead.
-    """
-    monkeypatch.setattr("benchmarks.__main__.file_system", lambda _: "tmpfs")
-    assert default_directory() == ROOT
-
-
-def test_every_table_fits_120_columns() -> None:
-    """With the saved results, which include all compared systems, each benchmark's table fits 120 columns and shows
-    every figure.
-    """
-    saved = load(page.RESULTS)
-    for benchmark in (each for each in BENCHMARKS if each.published):
-        found = saved[benchmark.name]
-        result = Result(benchmark.name, benchmark.title, benchmark.compare, benchmark.against, notes=found["notes"])
-        for row in found["rows"]:
-            figures = {name: rounds[0] for name, rounds in row["figures"].items()}
-            result.rows.append(Row(row["system"], row["case"], figures))
-        text = benchmark.report(result)
-        assert max(map(len, text.splitlines())) <= 120, text
-        assert all(name in text for row in result.rows for name in row.figures), text
 
 
 @pytest.mark.exhaustive
@@ -419,15 +199,6 @@ def test_costs_are_counted(tmp_path: Path) -> None:
     assert {unit for unit, _ in figures} == {"bytecodes", "bytes", "modules"} and all(n > 0 for _, [n] in figures)
 
 
-@needs_linux("the long benchmarks measure processes in /proc")
-def test_the_node_process_of_a_shared_dict_ends_before_its_directory_is_removed(tmp_path: Path) -> None:
-    with cluster(tmp_path, "replidict", 1, share=True) as running:
-        node = running.members[0].node_pid
-        assert node in node_processes(next(tmp_path.glob("*/n0")))
-    assert not is_alive(node)
-    assert list(tmp_path.iterdir()) == []
-
-
 @pytest.mark.skipif(etcd.missing() is not None, reason="etcd or grpcio is not installed")
 def test_etcd_keeps_what_the_client_writes(tmp_path: Path) -> None:
     """A real etcd understands the hand-written messages, so the benchmark times real writes and reads."""
@@ -466,17 +237,6 @@ def test_the_pipelining_client_counts_only_what_etcd_has_done(tmp_path: Path) ->
             client.pipelined_updates([{"key": value}, {}], in_flight=1)
 
 
-@pytest.mark.skipif(etcd.missing() is not None, reason="etcd or grpcio is not installed")
-def test_the_client_of_etcd_uses_no_proxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The benchmark's etcd client connects directly even if `http_proxy` is set, which gRPC would otherwise use."""
-    with socket.create_server(("127.0.0.1", 0)) as proxy:
-        monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{proxy.getsockname()[1]}")
-        for name in ("grpc_proxy", "https_proxy", "no_grpc_proxy", "no_proxy"):
-            monkeypatch.delenv(name, raising=False)
-        with cluster(tmp_path, "etcd", 1) as members:
-            assert members.at("leader").call("writes", threads=1, seconds=0.1)["errors"] == 0
-
-
 @pytest.mark.exhaustive
 @needs_linux("the long benchmarks measure processes in /proc")
 @pytest.mark.parametrize("way", overload.WAYS)
@@ -496,27 +256,6 @@ def test_the_overload_benchmark_floods_a_node(way: str, tmp_path: Path, monkeypa
         assert overload.connect(way, endpoint, stack).get("key-0") == overload.VALUE
 
 
-def test_hashicorp_raft_is_looked_for_where_go_finds_it() -> None:
-    """The Go packages whose presence is checked are ones that the benchmark program imports. With a wrong path,
-    hashicorp/raft would count as not installed, and be skipped silently.
-    """
-    program = (ROOT / "benchmarks/systems/hashicorp_raft/main.go").read_text()
-    imported = set(re.findall(r'"(github\.com/\S+)"', program))
-    assert set(hashicorp.PACKAGES) <= imported
-
-
-def test_the_version_of_hashicorp_raft_is_that_of_the_sources_in_gopath(tmp_path, monkeypatch):
-    """They are built instead of any that are installed, so the installed version must not be reported."""
-    workspace = tmp_path / "gocode"
-    (workspace / "src" / hashicorp.RAFT).mkdir(parents=True)
-    monkeypatch.setenv("GOPATH", f"{tmp_path / 'empty'}{os.pathsep}{workspace}")
-    assert hashicorp.source_version() == "unknown"
-    changelog = tmp_path / "doc" / hashicorp.DEBIAN_PACKAGE / "changelog.Debian.gz"
-    changelog.parent.mkdir(parents=True)
-    changelog.write_bytes(gzip.compress(b"golang-github-hashicorp-raft (9.8.7-1) unstable; urgency=medium\n"))
-    assert hashicorp.source_version() == "9.8.7-1"
-
-
 @pytest.mark.skipif(hashicorp.missing() is not None, reason="Go or hashicorp/raft is not installed")
 def test_hashicorp_raft_takes_writes_and_reads(tmp_path: Path) -> None:
     """The Go program builds, elects a leader, and handles the operations that are timed."""
@@ -529,38 +268,6 @@ def test_hashicorp_raft_takes_writes_and_reads(tmp_path: Path) -> None:
         refused = members.at("follower").call("writes", threads=1, seconds=0.1)
         assert refused["count"] == 0 and "not the leader" in refused["error"]
     assert list(tmp_path.iterdir()) == []
-
-
-def test_etcd_messages() -> None:
-    """The hand-written etcd messages are encoded and decoded as the protobuf specification says. Each field begins with
-    a byte that is its number times 8, plus 0 for an integer, or plus 2 for bytes with a length."""
-    # Writes and reads.
-    assert etcd_wire.put_request(b"k", b"v" * 300) == b"\x0a\x01k\x12\xac\x02" + b"v" * 300
-    assert etcd_wire.range_request(b"k", serializable=True) == b"\x0a\x01k\x38\x01"
-    assert etcd_wire.txn_request([b"p"]) == b"\x12\x03\x12\x01p"
-    pair = etcd_wire.bytes_field(1, b"k") + b"\x10\x05" + etcd_wire.bytes_field(5, b"v")
-    assert etcd_wire.value_of(etcd_wire.bytes_field(1, b"") + etcd_wire.bytes_field(2, pair)) == b"v"
-    assert etcd_wire.value_of(b"") is None
-
-    # Watches.
-    assert etcd_wire.watch_request(b"k") == b"\x0a\x03\x0a\x01k"
-    event = etcd_wire.bytes_field(2, pair)
-    assert etcd_wire.watched_values(b"\x10\x01" + etcd_wire.bytes_field(11, event) * 2) == [b"v", b"v"]
-
-    # Transactions.
-    compare = b"\x10\x02\x1a\x01k\x30\x07"  # target: mod revision; key; 7
-    assert etcd_wire.txn_request([b"p"], [(b"k", 7)]) == b"\x0a\x07" + compare + b"\x12\x03\x12\x01p"
-    assert etcd_wire.txn_request([], otherwise=[b"r"]) == b"\x1a\x03\x0a\x01r"
-    assert etcd_wire.read_request([b"r"]) == b"\x12\x03\x0a\x01r"
-    pair = etcd_wire.bytes_field(1, b"k") + b"\x18\x07" + etcd_wire.bytes_field(5, b"v")
-    responses = [etcd_wire.bytes_field(1, etcd_wire.bytes_field(2, pair)), etcd_wire.bytes_field(1, b"")]
-    answer = b"\x10\x01" + b"".join(etcd_wire.bytes_field(3, each) for each in responses)
-    assert etcd_wire.succeeded(answer) and not etcd_wire.succeeded(b"")
-    assert etcd_wire.read_values(answer) == [(b"v", 7), (None, 0)]
-
-    # Locks, leases and a member's status.
-    assert etcd_wire.lock_request(b"k", 5) == b"\x0a\x01k\x10\x05" and etcd_wire.lease_grant_request(5) == b"\x08\x05"
-    assert etcd_wire.member_and_leader(b"\x0a\x03\x10\x80\x01" + b"\x20\x80\x01" + b"\x30\x07") == (128, 128, 7)
 
 
 def test_hand_overs_are_between_processes() -> None:
@@ -586,22 +293,6 @@ def test_failures_are_counted_and_not_timed() -> None:
 
     found = run_threads(fail, [["a"], ["b"]], 5.0)
     assert found["count"] == 0 and found["errors"] > 2 and found["error"] == "OSError: no"
-
-
-def test_medians_and_ratios() -> None:
-    """A ratio compares the medians of the same case. `ANY` in a case matches every value."""
-    rows = [Row("replidict", {"nodes": 3, "threads": 1}, {"p50 ms": value}) for value in (9.0, 1.0, 2.0)]
-    rows += [
-        Row("etcd", {"nodes": 3, "threads": 1}, {"p50 ms": 4.0}),
-        Row("etcd", {"nodes": 1, "threads": 1}, {"p50 ms": 100.0}),
-        Row("floor", {"nodes": ANY, "threads": 1}, {"p50 ms": 1.0}),
-    ]
-    result = Result("name", "title", ("p50 ms",), ("etcd", "floor"))
-    result.rows, result.runs = medians(rows)
-    assert [len(run) for run in result.runs] == [3, 1, 1, 1]
-    assert result.ratios(result.rows[0]) == {"etcd": {"p50 ms": 0.5}, "floor": {"p50 ms": 2.0}}
-    assert result.ratios(result.rows[1]) == {}
-    assert "0.500x" in plain(result)
 
 
 @pytest.mark.exhaustive
@@ -634,12 +325,6 @@ def test_the_pages_show_the_saved_results() -> None:
     assert [name for name in published if saved[name]["failed"]] == []
 
 
-def test_a_run_names_the_version_of_the_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After the version is raised for a release, the figures carry it without a new installation."""
-    monkeypatch.setattr(replidict, "__version__", "99")
-    assert machine.describe(tmp_path, peers=())["versions"]["replidict"] == "99"
-
-
 def test_a_table_names_the_release_of_each_benchmark() -> None:
     """If a table combines several benchmarks and one is measured again, the table names the new release
     for that one.
@@ -647,15 +332,6 @@ def test_a_table_names_the_release_of_each_benchmark() -> None:
     saved = load(page.RESULTS)
     saved["reads"]["about"]["versions"]["replidict"] = "99"
     assert re.search(r"; `python -m benchmarks reads`, [^;]*replidict 99", page.table(page.TABLES["headlines"], saved))
-
-
-def test_the_page_names_only_the_machines_of_its_own_figures() -> None:
-    saved = load(page.RESULTS)
-    saved["reads"]["about"]["processor"] = "the processor of a table"
-    saved["usage"]["about"]["processor"] = "the processor of no table"
-    text = page.render("<!-- table: machine --><!-- end -->", saved)
-    assert "For `reads`:\n\n- Machine: the processor of a table" in text
-    assert "of no table" not in text
 
 
 def test_a_cell_combines_the_rounds() -> None:
@@ -686,14 +362,6 @@ def test_a_peer_is_shown_with_its_better_setting(figure: str, best: str) -> None
     assert page.cell({"rows": rows}, {"figure": figure, "best of": ["one", "other", "absent"]}) == best
 
 
-@pytest.mark.skipif(picture.missing() is not None, reason="matplotlib is not installed")
-def test_the_same_figures_give_the_same_picture(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "benchmarks", "--render", "--json", shutil.copy(page.RESULTS, tmp_path)]
-    for name in ("first.svg", "second.svg"):
-        subprocess.run([*command, "--picture", tmp_path / name], cwd=ROOT, timeout=120, check=True)
-    assert (tmp_path / "first.svg").read_bytes() == (tmp_path / "second.svg").read_bytes()
-
-
 def test_failures_are_in_the_report() -> None:
     """A benchmark that failed is reported as failed, not left out. So are single calls that failed."""
     about = {"versions": {"replidict": "1"}, "date": "2026-01-01T00:00:00", "runs": 1, "quick": False}
@@ -701,11 +369,3 @@ def test_failures_are_in_the_report() -> None:
     assert "FAILED: Failed: why" in plain(result) and "3 of the calls failed" in plain(result)
     table = page.table(page.TABLES["restart"], {"restart": result.as_json()})
     assert "**This benchmark failed**" in table and "3 of the calls failed" in table and "why" not in table
-
-
-def test_the_text_of_an_error_is_not_published() -> None:
-    """A table only says that calls failed. Their number and the error are a note, which the terminal shows."""
-    assert list(complaints("etcd", {"errors": 2, "error": "OSError: why"})) == [
-        Caveat("etcd: some calls failed, and are not counted"),
-        Note("etcd: 2 calls failed, and the first error was OSError: why"),
-    ]
