@@ -1,4 +1,4 @@
-"""`Body` is one run of a transaction's function or block. `Attempts` decides whether and when `transact` retries it.
+"""`Body` is one run of a transaction's function or block. `Attempts` has the steps of `transact`, which retries it.
 
 Rules:
 
@@ -27,20 +27,20 @@ from replidict.api.transaction_commit import conflict, named
 from replidict.api.transaction_state import TransactionState
 from replidict.calls.caller_warnings import warn_caller
 from replidict.calls.keyspace import Keyspace
-from replidict.calls.read_set import Changed
+from replidict.calls.read_set import Changed, ReadSet
 from replidict.calls.remote_read_set import Answers, Unanswered
 from replidict.calls.turns import Turns
 from replidict.calls.writeback import Assignments
-from replidict.errors import NotCommitted, TransactionConflict, before_writing, waits_for_itself
+from replidict.errors import MissedValue, NotCommitted, TransactionConflict, before_writing, waits_for_itself
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import decode_key
 from replidict.local_copy.calls import NOTHING, Prepared, is_current, rounded
 from replidict.local_copy.dict_copy import DictCopy
-from replidict.local_copy.waiting import ANSWER_TIME, Steps, Waiter, on_write
+from replidict.local_copy.waiting import ANSWER_TIME, Pending, Steps, Waiter, on_write
 from replidict.messages.effects import Answer
 from replidict.messages.queries import Query
 from replidict.runtime.threads import in_node_thread
-from replidict.signals import from_signal
+from replidict.signals import from_signal, reraise_signal
 from replidict.text import brief
 
 FIRST_PAUSE = 0.001
@@ -164,30 +164,11 @@ class Body:
         text = f"{self.self_conflict_text}. Those writes were made {times}, and the transaction's own were not. {USE_T}"
         return conflict(keys, text)
 
-    def may_be_stale(self) -> bool:
-        """Whether the body has read data and that data still matches this node's copy. It may be stale nonetheless,
-        because the copy may lag behind the leader."""
-        return self.state.has_read and not self._reads.stale()
-
-    def must_catch_up(self, is_current: bool) -> bool:
-        """Whether the reads of a read-only body must be checked against the leader. If the body writes, its commit
-        checks them. `is_current` says whether the copy had every write from before the call when the body began."""
-        if is_current and not self.self_conflicts:
-            return False
-        if self.state.has_writes or not self.state.has_read:
-            return False
-        return not is_current or any(key in self._reads.keys for key in self.self_conflicts)
-
     def catch_up(self, waiter: Waiter, seconds: float) -> Steps[None]:
         """Wait until it is known whether what the body has read is stale."""
         with before_writing():
             yield from self._reads.catch_up(waiter, seconds)
         yield from self.state.check_outside_reads(waiter, seconds)
-
-    def check(self) -> None:
-        """Abort the body if anything that it has read is stale."""
-        if self._reads.stale():
-            raise Changed
 
     def commit_once(self, waiter: Waiter, seconds: float, fence: tuple[str, int] | None) -> Steps[None]:
         """Commit a body that has ended and will not run again. Raises the errors of `TransactionState.commit`."""
@@ -251,44 +232,124 @@ def _parts_of(operation: cmd.Operation) -> tuple[Sequence[cmd.Operation | cmd.Wr
 
 
 class Attempts:
-    """Decides whether one call to `transact` may try again, and waits until it may.
+    """The steps of one call to `transact`, for threads and coroutines alike. The caller runs them with `waiter`.
+
+    After `begin`, each run of the function is in the block of `next_body`, and is followed there by `check_result` or
+    `check_error`. `commit_or_wait` then says whether the call is done. The function itself is left to the caller: it
+    may have to be awaited, and a generator would turn its `StopIteration` into a `RuntimeError`.
 
     Use this as a context manager. At the end of the block, it releases the call's locks.
     """
 
     _turns: Turns | None = None  # created when it is first needed, which most calls never do
-    _body: Body | None = None
+    _body: Body | None = None  # the current run
     _takes_turns = True
     _runs = 1
     _self_conflict_runs = 0
     _conflict: Sequence[Hashable] = ()  # the keys of the previous attempt's conflict
+    _is_caught_up = False  # whether the copy is known to have every write that completed before this call
+    _earlier_reads: ReadSet | None = None  # those of this attempt's last run that was aborted to fetch an answer
 
-    def __init__(self, waiter: Waiter, seconds: float, max_attempts: int | None) -> None:
-        """`seconds` is the timeout of all attempts together. `waiter` must run `again`, and nothing else."""
+    def __init__(
+        self,
+        waiter: Waiter,
+        core: DictCore[Any, Any],
+        seconds: float,
+        max_attempts: int | None,
+        writeback: bool | None,
+        fence: tuple[str, int] | None,
+        answers: Answers | None = None,
+    ) -> None:
+        """`seconds` is the timeout of all attempts together. A coroutine passes `answers`, as for `Body`."""
         if max_attempts is not None and (
             isinstance(max_attempts, bool) or not isinstance(max_attempts, int) or max_attempts < 1
         ):
             raise ValueError(f"attempts={brief(max_attempts)}: must be a positive number of calls, or None")
+        self._waiter = waiter
+        self._core = core
+        self._copy = core.copy
         self._seconds = seconds
+        self._deadline = core.copy.clock() + seconds
         self._max_attempts = max_attempts
-        copy = waiter.copy
-        self._copy = copy
-        self._deadline = copy.clock() + seconds
-        self.waiter = waiter
+        self._writeback = writeback
+        self._assignments = Assignments() if writeback else None
+        self._fence = fence
+        self._answers = answers
 
     def __enter__(self) -> Self:
         return self
-
-    def note(self, body: Body) -> Body:
-        """Remember the current body, so that `__exit__` can call its `leave`. Returns the body."""
-        self._body = body
-        return body
 
     def __exit__(self, *exception: object) -> None:
         if self._body is not None:
             self._body.leave()
         if self._turns is not None:
             self._turns.leave()
+
+    def begin(self) -> Steps[None]:
+        """Wait until the function can read the copy."""
+        yield from begin(self._waiter, self._core, self._seconds, linearizable=False)
+        self._is_caught_up = is_current(self._copy)
+
+    def next_body(self) -> Body:
+        """Return the context manager for the next run of the function."""
+        self._body = Body(self._core, self._writeback, self._answers, self._seconds, self._assignments)
+        return self._body
+
+    def check_error(self, body: Body) -> Steps[None]:
+        """After the function has raised an error, find out whether it has read stale data. If so, `Body` suppresses the
+        error. Data that matches this node's copy may still be stale, because the copy may lag behind the leader."""
+        reraise_signal()
+        if body.state.has_read and not body.state.reads.stale():
+            yield from body.catch_up(self._waiter, self.seconds())
+
+    def check_result(self, body: Body) -> Steps[None]:
+        """After the function has returned, abort the body if it has only read, and its data was stale. If it has
+        written, its commit checks the reads."""
+        state = body.state
+        if state.has_writes or not state.has_read:
+            return
+        if not self._is_caught_up or any(key in state.reads.keys for key in body.self_conflicts):
+            yield from body.catch_up(self._waiter, self.seconds())
+            self._is_caught_up = True
+            if state.reads.stale():
+                raise Changed
+
+    def commit_or_wait(self, body: Body) -> Steps[bool]:
+        """Commit a body that has ended, and return True. If the function must run again, wait until it may, and return
+        False. Raises `TransactionConflict` if no time or no attempts are left."""
+        keys: Sequence[Hashable] | None
+        if self._answers is not None and self._answers.missing is not None:  # a read that needs the node has aborted it
+            keys = yield from self._fetch_answer(body, self._answers)
+            if keys is None:
+                return False
+        elif body.error is not None:  # `Body` has suppressed an error that stale data caused
+            keys = body.changed
+            body.error = None  # breaks a reference cycle through the error's traceback
+        else:
+            try:
+                yield from body.state.commit(self._waiter, self.seconds(), self._fence, self._before_commit)
+                return True
+            except MissedValue:  # the function doesn't read that key, so another run would destroy it
+                raise
+            except TransactionConflict as error:
+                keys = error.keys
+        if self._answers is not None:
+            self._answers = Answers()  # the old answers may be stale
+            self._earlier_reads = None
+        yield from self._wait_to_retry(tuple(keys), body)
+        return False
+
+    def _fetch_answer(self, body: Body, answers: Answers) -> Steps[Sequence[Hashable] | None]:
+        """Fetch the answer that the body lacks, and return None. The next run then counts as the same attempt. But if
+        the body's earlier reads have changed, that is a conflict: fetch nothing, and return its keys."""
+        changed = list(body.self_conflicts) or None
+        if changed is None and self._earlier_reads is not None:
+            changed = body.state.reads.changed_since(self._earlier_reads)
+        self._earlier_reads = body.state.reads
+        if changed is None:
+            with before_writing():
+                yield from answers.fetch(self._waiter, self._seconds, self.is_late())
+        return changed
 
     def seconds(self) -> float:
         """How long this attempt may wait for its writes to commit, in seconds. An attempt just before the deadline
@@ -304,11 +365,11 @@ class Attempts:
     def _time_left(self) -> float:
         return self._copy.time_left(self._deadline, self._seconds)
 
-    def before_commit(self, state: TransactionState) -> None:
+    def _before_commit(self, state: TransactionState) -> None:
         """Check whether the transaction may send its writes now, or raise `TransactionConflict`.
 
         It may not if this is a retry and the deadline has passed. Unless this is its last attempt, it also gives way to
-        transactions that have locked its keys after repeated conflicts. `again` then decides whether to retry.
+        transactions that have locked its keys after repeated conflicts. The call may then retry.
         """
         if self._runs > 1 and self.is_late():
             raise conflict(self._conflict)
@@ -329,7 +390,7 @@ class Attempts:
         if locked_keys is not None or prefix_locks:
             raise conflict(locked_keys or [])
 
-    def again(self, keys: Sequence[Hashable], body: Body) -> Steps[None]:
+    def _wait_to_retry(self, keys: Sequence[Hashable], body: Body) -> Steps[None]:
         """After a conflict, wait until the body may run again. `keys` are the keys in conflict. If there are none, the
         conflict was over the whole dict.
 
@@ -349,7 +410,7 @@ class Attempts:
         self._runs += 1
         self._conflict = keys
         if turns is None or not turns.wanted:
-            yield pause
+            yield from Pending(self._waiter).wait(pause)  # nothing finishes it, so this only sleeps
             return
         has_locks = yield from turns.take()
         if not has_locks:  # continue without any
@@ -373,7 +434,7 @@ class Attempts:
         if is_nested or not self._takes_turns or in_node_thread():
             return None
         if self._turns is None:
-            self._turns = Turns(self.waiter, self._deadline)
+            self._turns = Turns(self._waiter, self._deadline)
         return self._turns
 
     def _report_self_conflict(self, keys: Sequence[Hashable], body: Body, is_last: bool) -> None:
