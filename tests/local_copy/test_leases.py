@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from replidict.api.leases import Lease, modifiers_of
+from replidict.api.leases import Lease, prepare_modifiers
 from replidict.errors import ClosedError, EncodingError, LeaseLost, NotCommitted, OutcomeUnknown
 from replidict.fsm import commands as cmd
 from replidict.fsm import coordination
@@ -207,7 +207,7 @@ def test_a_lease_that_has_run_out_is_refused_while_another_thread_notices(proces
 
     def write(lease):
         with pytest.raises(LeaseLost):
-            process.write(cmd.Expiring(put("k", 1), None, modifiers_of(None, lease).lease))
+            process.write(cmd.Expiring(put("k", 1), None, prepare_modifiers(None, lease).lease))
 
     for use in (check, write):
         for point in count():

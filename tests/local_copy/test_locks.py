@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from replidict.api.locks import Held, acquire, fence_of, release
+from replidict.api.locks import Held, acquire, prepare_fence, release
 from replidict.errors import (
     AccessDenied,
     EncodingError,
@@ -57,7 +57,7 @@ def hold(process, spec=LOCK):
 
 
 def write_with_fence(process, held):
-    name, token = fence_of(held, SimpleNamespace(copy=process))
+    name, token = prepare_fence(held, SimpleNamespace(copy=process))
     process.write(cmd.Fenced(name, token, put("k", 1)))
 
 
