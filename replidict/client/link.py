@@ -133,7 +133,7 @@ class NodeLink(ABC):
         self._connections = 0
         self._number = 0  # the number of the last request
         self._requests: dict[int, Callable[[msg.Reply | None], None]] = {}
-        self._changes: set[int] = set()  # the requests among them that change the members, and so can't be repeated
+        self._member_changes: set[int] = set()  # the requests among them that change the members: never repeated
         # Code that is shared with nodes looks for these parts of the Raft engine. The link plays all of them.
         self.state = self
         self.forwarding = self
@@ -245,7 +245,7 @@ class NodeLink(ABC):
             return False
         self._requests[self._number] = answer
         if isinstance(message, msg.ChangeMembers):
-            self._changes.add(self._number)
+            self._member_changes.add(self._number)
         return True
 
     def post_urgently(self, message: msg.Urgent) -> bool:
@@ -293,7 +293,7 @@ class NodeLink(ABC):
         self.copy.on_disconnected()
         requests = self._requests
         self._requests = {}
-        self._changes.clear()
+        self._member_changes.clear()
         for answer in requests.values():
             answer(None)
 
@@ -334,7 +334,7 @@ class NodeLink(ABC):
     def on_reply(self, message: msg.Reply) -> None:
         """Pass the answer to a request on to its caller."""
         answer = self._requests.pop(message.number, None)
-        self._changes.discard(message.number)
+        self._member_changes.discard(message.number)
         if answer is not None:
             answer(message)
 

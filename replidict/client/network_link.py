@@ -229,7 +229,7 @@ class NetworkLink(NodeLink):
 
     def _return_if_possible(self, now: float) -> None:
         """Move back to one of the addresses that the program gave, if one has proved healthy (see `way_back`)."""
-        may_move = not (self._changes or self._judge.is_excused)
+        may_move = not (self._member_changes or self._judge.is_transferring)
         if (found := self._way_back.step(self._hello_for_probe, self.last_applied, may_move=may_move)) is not None:
             host, connection = found
             host.avoid(AVOID_AFTER_RETURN, now)  # if the process leaves this host again, it must not return soon

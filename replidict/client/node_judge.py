@@ -77,7 +77,7 @@ class NodeJudge:
         self._is_loading = is_loading
         self._reset_tolerance()
         self._last_trouble_at = -inf  # when the process last moved, or got a late answer
-        self._led_at = now  # when a current node with a leader was last heard, on any connection
+        self._healthy_at = now  # when a current node with a leader was last heard, on any connection
         self.on_connected(now)
 
     def _reset_tolerance(self) -> None:
@@ -90,15 +90,14 @@ class NodeJudge:
         """Begin to judge another node."""
         now = self.clock.at(now)
         self.health = NodeHealth()
-        self.transfers = Transfers(now)
-        self._heard_at = now
+        self.transfers = Transfers(self.clock, now)
+        self._heard_at = now  # the node's last sign of life
         self._first_status_at = inf  # when the first status came
         self._has_leader = False
         self._pings: deque[float] = deque()  # when the unanswered pings were sent, on the process's clock
         self._oldest_ping = inf  # the first of `_pings`, for other threads
-        self._oldest_write = inf  # the time of the oldest unconfirmed write, on the process's clock
         self._answered_ping_sent_at = now  # when the last answered ping was sent
-        self._excused_until = now  # the wait for an answer counts from here at the earliest
+        self._timeout_start = now  # the timeout for an answer counts from here, even if its request is older
         self._staleness = 0.0  # the age of the node's copy when its last pong arrived
         self._leader_age = 0.0  # the age of the leader's own copy, according to that pong
 
@@ -153,30 +152,22 @@ class NodeJudge:
 
         `writes` describes the unconfirmed batches, if any. `received` grows with each complete entry or update.
         """
-        clock = self.clock
-        transfers = self.transfers
-        oldest_write_at, largest_batch = writes or (inf, 0)
-        if oldest_write_at != self._oldest_write:
-            self._oldest_write = oldest_write_at
-            transfers.on_next_write(clock.now)
-        transfers.observe_upload(largest_batch, clock.at(oldest_write_at), connection.progress, clock.now)
-        transfers.observe_download(connection.arriving, received, clock.at(connection.received_at), clock.now)
-        transfers.forget_parts(clock.now - self._answer_timeout)
+        self.transfers.observe_upload(connection, writes)
+        self.transfers.observe_download(connection, received)
+        self.transfers.forget_parts(before=self.clock.now - self._answer_timeout)
         # A node that takes more of an upload is alive, even if it sends nothing.
-        self._heard_at = max(self._heard_at, transfers.uploaded_at)
+        self._heard_at = max(self._heard_at, self.transfers.uploaded_at)
 
     # -- verdicts -----------------------------------------------------------------------------------------------------
 
     def judge_node(self, received_at: float) -> Verdict | None:
         """Return a verdict (the reason to leave the node) if it has been silent, without a leader or behind for too
         long, or else None. Call this in each step, with the time at which the last bytes have arrived."""
-        heard_at = self.clock.at(received_at)
-        if heard_at > self._heard_at:
-            self._heard_at = heard_at
+        self._heard_at = max(self._heard_at, self.clock.at(received_at))
         # A leader is not enough. On a half-broken link, a node finds it again and again, but never becomes current.
         is_healthy = self._has_leader and self.health.is_current
         if is_healthy or self._is_loading():
-            self._led_at = self._heard_at
+            self._healthy_at = self._heard_at
         if self.clock.now >= self._heard_at + FAILOVER_AFTER:
             return Verdict(f"it has been silent for {FAILOVER_AFTER:g} s")
         return None if is_healthy else self._judge_progress()
@@ -195,13 +186,8 @@ class NodeJudge:
     def judge_answers(self, ping_interval: float, *, is_readable: bool) -> Verdict | None:
         """Return a verdict (the reason to leave the node) if a ping or a write has gone unanswered for too long, or
         else None. Call this after `observe`. `is_readable` says whether the process has shown its first copy."""
-        now = self.clock.now
-        if self._is_loading() or not is_readable:
-            self._excuse(now)
-        elif not self._has_leader:  # delay the timeout, so that the node can answer one ping once it has a leader
-            self._excuse(now + ping_interval + PING_INTERVAL - self._answer_timeout)
-        self._excuse(self.transfers.advanced_at)  # answers may wait behind a large transfer that is making progress
-        if now < self._overdue_at or not self._has_other():
+        self._allow_for_known_delays(ping_interval, is_readable)
+        if self.clock.now < self._overdue_at or not self._has_other():
             return None
         why = (
             f"an answer has been overdue for {self._answer_timeout:g} s, so the link to it, or from it to the leader, "
@@ -209,6 +195,19 @@ class NodeJudge:
         )
         self._answer_timeout *= 2  # the next node may be just as slow
         return self._leave_slow_node(why)
+
+    def _allow_for_known_delays(self, ping_interval: float, is_readable: bool) -> None:
+        """Postpone the timeout for answers while they are late for another reason than a slow link."""
+        if self._is_loading() or not is_readable:  # they wait behind the dict's state, which is being sent
+            self._restart_timeout(self.clock.now)
+        elif not self._has_leader:  # they wait for an election, and after that, the node gets time to answer one ping
+            earliest_timeout = self.clock.now + ping_interval + PING_INTERVAL
+            self._restart_timeout(earliest_timeout - self._answer_timeout)
+        self._restart_timeout(self.transfers.advanced_at)  # they may wait behind a large transfer
+
+    def _restart_timeout(self, start: float) -> None:
+        """Count the timeout for answers from `start`, unless it already counts from a later time."""
+        self._timeout_start = max(self._timeout_start, start)
 
     @property
     def node_due(self) -> float:
@@ -228,37 +227,36 @@ class NodeJudge:
         self._last_trouble_at = self.clock.now
         return Verdict(why, is_slow=True)
 
-    def _excuse(self, until: float) -> None:
-        """Don't count the time before `until` towards the timeout for an answer."""
-        self._excused_until = max(self._excused_until, until)
-
     @property
     def _leaderless_until(self) -> float:
         """When to leave the node if it still has no leader. The longer the process has found no leader anywhere, the
         longer it stays with each node, up to `FAILOVER_AFTER`."""
         if self._first_status_at == inf or not self._has_other():
             return inf
-        outage = self._first_status_at - self._led_at
+        outage = self._first_status_at - self._healthy_at  # how long it had lasted when the process came here
         stay = min(max(outage / 8, SHORTEST_STAY), FAILOVER_AFTER)
-        return max(self._led_at + FAILOVER_AFTER, self._first_status_at + stay)
+        return max(self._healthy_at + FAILOVER_AFTER, self._first_status_at + stay)
 
     @property
     def _overdue_at(self) -> float:
         """When the oldest unanswered ping times out, or the oldest write if a slow link may be what delays it."""
         oldest = self._oldest_ping
         if self._links_delay_writes:
-            oldest = min(oldest, self._oldest_write)
+            oldest = min(oldest, self.transfers.oldest_write)
         if oldest == inf:
             return inf
-        return max(self.clock.at(oldest), self._excused_until) + self._answer_timeout
+        return max(self.clock.at(oldest), self._timeout_start) + self._answer_timeout
 
     @property
     def _links_delay_writes(self) -> bool:
         """Whether a slow link may be what delays the writes, so that another node might do better."""
-        unanswered_for = self.clock.at(self._pings[-1]) - self.clock.at(self._pings[0]) if self._pings else 0.0
+        unanswered_for = 0.0
+        if self._pings:  # how old the oldest unanswered ping was when the newest was sent
+            unanswered_for = self.clock.at(self._pings[-1]) - self.clock.at(self._pings[0])
         return self._is_slow(max(self._staleness, unanswered_for))
 
     def _is_slow(self, seconds: float) -> bool:
+        """Whether a delay is late in itself, and also much longer than the leader's wait for its majority."""
         return seconds > max(PROMPT, SLOWER * self._leader_age)
 
     # -- what else the link wants to know -----------------------------------------------------------------------------
@@ -269,10 +267,10 @@ class NodeJudge:
         return self._has_leader and self.health.is_current and self.clock.now >= self._first_status_at + PROMPT
 
     @property
-    def is_excused(self) -> bool:
-        """Whether the node has just had a good reason for late answers, such as a large transfer. That would have to
+    def is_transferring(self) -> bool:
+        """Whether the timeout for answers has just been restarted, usually by a large transfer. That would have to
         start over on another node."""
-        return self.clock.now < self._excused_until + PROMPT
+        return self.clock.now < self._timeout_start + PROMPT
 
     @property
     def needs_side_ping(self) -> bool:

@@ -27,7 +27,7 @@ def late_answers_are_not_enough() -> Replacements:
 
     def on_pong(self, pong, now):
         original(self, pong, now)
-        self._excuse(self.clock.at(now))
+        self._restart_timeout(self.clock.at(now))
 
     original = NodeJudge.on_pong
     yield NodeJudge, "on_pong", on_pong
@@ -104,7 +104,7 @@ def a_glimpse_of_the_leader_is_not_enough() -> Replacements:
 
     def judge_node(self, *arguments):
         if self._has_leader:
-            self._led_at = self.clock.now
+            self._healthy_at = self.clock.now
         return original(self, *arguments)
 
     original = NodeJudge.judge_node
