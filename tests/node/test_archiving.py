@@ -579,7 +579,9 @@ def test_a_short_run_uploads_its_last_write_before_it_checks_a_snapshot(tmp_path
     tidied = threading.Event()
     tidy = Uploader.tidy
     monkeypatch.setattr(Uploader, "tidy", lambda self: (tidy(self), tidied.set()))
-    monkeypatch.setattr(Uploader, "_check_snapshot", lambda *_: archived_at_check.append(Archive(archive).at()["k"]))
+    monkeypatch.setattr(
+        upload.UploadChecker, "check_snapshot", lambda *_: archived_at_check.append(Archive(archive).at()["k"])
+    )
     with ReplicatedDict(directory, archive=archive) as d:
         assert tidied.wait(60)
         d["k"] = "last write"
