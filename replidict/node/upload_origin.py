@@ -14,8 +14,8 @@ from replidict.node.backups import Backups
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
 from replidict.storage.archive.node_files import CHECKED, SEEN, read_note
+from replidict.storage.archive.origin import NodeFacts, UploadOrigin
 from replidict.storage.archive.places import Folder
-from replidict.storage.archive.upload import NodeFacts, UploadOrigin
 from replidict.storage.atomic_files import make_private, owner_only_opener, remove, remove_all
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.disk_space import spare_reserve

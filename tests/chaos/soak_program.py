@@ -11,7 +11,7 @@ from replidict import Options, ReplicatedDict
 from replidict.fsm import digest
 from replidict.local_copy import statistics
 from replidict.node import backups, deadline_history
-from replidict.storage.archive import upload
+from replidict.storage.archive import pruning, upload
 from tests.support.every_call import USES, administration, run_without_loop
 
 
@@ -20,7 +20,7 @@ def main(how: dict, first: int, cycle: float) -> None:
     logging.basicConfig(format="%(asctime)s %(message)s")
     backups.EVERY = cycle
     upload.TIDY_EVERY = cycle
-    upload.READERS_GRACE = cycle
+    pruning.READERS_GRACE = cycle
     digest.GATHER_ROWS = 100
     statistics.INTERVALS = 10
     deadline_history.MAX_BYTES = 10_000

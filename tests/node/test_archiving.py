@@ -23,9 +23,10 @@ from replidict.node.cluster import founding_guard
 from replidict.node.lifecycle import node_runner, opening
 from replidict.node.upload_origin import CHECKED
 from replidict.runtime.threads import clock
-from replidict.storage.archive import upload
+from replidict.storage.archive import own_part, upload
 from replidict.storage.archive.places import Folder
 from replidict.storage.archive.upload import Uploader
+from replidict.storage.archive.upload_checks import UploadChecker
 from tests.support.archives import FragileFolder, Weather, files_in
 from tests.support.clusters import (
     cluster,
@@ -190,7 +191,7 @@ def test_a_request_that_hangs_forever_is_given_up(tmp_path, archive, weather, mo
         increment_n(d, 3)
         recover()
         # As if the request had hung for 1000 seconds.
-        monkeypatch.setattr(upload, "clock", lambda: clock() + 1000)
+        monkeypatch.setattr(own_part, "clock", lambda: clock() + 1000)
         wait_until_uploaded(d)
     assert has_every_revision(archive, 3) and "got no answer" in caplog.text
 
@@ -198,7 +199,7 @@ def test_a_request_that_hangs_forever_is_given_up(tmp_path, archive, weather, mo
 @pytest.mark.slow
 def test_a_follower_uploads_if_the_leader_hangs(tmp_path, archive, weathers, monkeypatch):
     """If the leader's requests to the archive hang, a follower uploads the writes instead."""
-    monkeypatch.setattr(upload, "REQUEST_TIMEOUT", 0.1)
+    monkeypatch.setattr(own_part, "REQUEST_TIMEOUT", 0.1)
     monkeypatch.setattr(archiving, "GIVE_UP_AFTER", 10**6)
     with cluster(tmp_path, archive=archive, options=Options(archive_interval=0.05)) as nodes:
         wait_until_uploaded(*nodes)
@@ -580,7 +581,7 @@ def test_a_short_run_uploads_its_last_write_before_it_checks_a_snapshot(tmp_path
     tidy = Uploader.tidy
     monkeypatch.setattr(Uploader, "tidy", lambda self: (tidy(self), tidied.set()))
     monkeypatch.setattr(
-        upload.UploadChecker, "check_snapshot", lambda *_: archived_at_check.append(Archive(archive).at()["k"])
+        UploadChecker, "check_snapshot", lambda *_: archived_at_check.append(Archive(archive).at()["k"])
     )
     with ReplicatedDict(directory, archive=archive) as d:
         assert tidied.wait(60)

@@ -16,7 +16,7 @@ from replidict.errors import DamagedStorageError
 from replidict.node import local_history
 from replidict.node.repair.files import REPAIR, MemberFacts, RepairRecord, write_record
 from replidict.node.repair.steps import Repair
-from replidict.storage.archive import upload
+from replidict.storage.archive import pruning, upload
 from replidict.storage.directory import supersede
 from tests.support.clusters import QUICK, free_addresses, standing_still, wait_until
 from tests.support.internals import runner_of
@@ -346,7 +346,7 @@ def test_pruning_an_archive(work, code, monkeypatch):
         for last in (LAST + 1, LAST + 2):
             with ReplicatedDict(work / "node", archive=work / "archive") as d:
                 write_up_to(d, last)
-    monkeypatch.setattr(upload, "older_than", lambda files, seconds, now: files.snapshots[:1])
+    monkeypatch.setattr(pruning, "older_than", lambda files, seconds, now: files.snapshots[:1])
     for file in work.glob("archive/*/*.db"):
         os.utime(file, (0, 0))
     for error in errors_in_turn(work, code, "node", "archive"):

@@ -11,7 +11,7 @@ from replidict import Archive, ReplicatedDict, StorageError
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.node.lifecycle import node_runner
 from replidict.runtime.operating_system import boot_id, clock
-from replidict.storage.archive import upload
+from replidict.storage.archive import upload, upload_checks
 from replidict.storage.archive.checking import check_archive
 from replidict.storage.archive.replay import read_archive
 from tests.support.clusters import QUICK
@@ -176,8 +176,8 @@ def test_the_next_run_replaces_a_snapshot_that_was_cut_short(save, tmp_path, mon
     _, _, backup = save(lambda d: d.set("first", 1), 0)
     ReplicatedDict.restore(backup, tmp_path / "restored")
     archive = tmp_path / "second archive"
-    check = Mock(wraps=upload.check)
-    monkeypatch.setattr(upload, "check", check)
+    check = Mock(wraps=upload_checks.check)
+    monkeypatch.setattr(upload_checks, "check", check)
 
     def run(number):
         with ReplicatedDict(tmp_path / "restored", archive=archive, options=QUICK) as d:

@@ -13,11 +13,12 @@ import pytest
 
 from replidict import Options, ReplidictError, StorageError
 from replidict.messages.peer_messages import Entry
-from replidict.storage.archive import sources, upload
+from replidict.storage.archive import merging, own_part, pruning, sources, upload, upload_checks
 from replidict.storage.archive.files import read_segment
+from replidict.storage.archive.origin import NodeFacts
 from replidict.storage.archive.parts import parts_of
 from replidict.storage.archive.stamps import Stamp, stamped
-from replidict.storage.archive.upload import NodeFacts, Uploader
+from replidict.storage.archive.upload import Uploader
 from replidict.storage.archive.urls import place_at
 
 HOUR = 3600
@@ -174,13 +175,18 @@ def restorable(archive, node):
     return sorted(found - {0})
 
 
+def set_clock(monkeypatch, clock):
+    for module in (own_part, pruning, upload):
+        monkeypatch.setattr(module, "clock", clock)
+
+
 def between(first, last):
     return list(range(first, last + 1))
 
 
 @pytest.fixture(autouse=True)
 def no_time_passes(monkeypatch):
-    monkeypatch.setattr(upload, "clock", lambda: 0.0)
+    set_clock(monkeypatch, lambda: 0.0)
 
 
 @pytest.fixture(autouse=True)
@@ -189,7 +195,7 @@ def snapshots_are_compared(monkeypatch):
         if file != SNAPSHOT:
             raise StorageError("damaged")
 
-    monkeypatch.setattr(upload, "check", check)
+    monkeypatch.setattr(upload_checks, "check", check)
 
 
 @pytest.fixture
@@ -240,7 +246,7 @@ def test_the_segments_of_a_backlog(
         sent = sum(map(len, archive.files.values()))
         return len(archive.files) * seconds_per_file + sent / bytes_per_second
 
-    monkeypatch.setattr(upload, "clock", clock)
+    set_clock(monkeypatch, clock)
     append_large_entries(node, 30)
     node.stalled_at = 1 if has_stalled else None
     node.uploader(archive).upload(len(node.log))
@@ -352,7 +358,7 @@ def test_days_of_uploads_keep_the_archive_small(archive, node):
         if number % 60 == 0:
             uploader.tidy()
     assert archive.requests["write"] < 1.03 * number and archive.requests["list"] <= 2 * (number // 60 + 1)
-    assert len(archive.files) < 5 * 6 + 6 + 2 * upload.MERGE_AFTER
+    assert len(archive.files) < 5 * 6 + 6 + 2 * merging.MERGE_AFTER
     reached = restorable(archive, node)
     assert reached == between(reached[0], number) and 4 * 360 <= len(reached) <= 5 * 360 + 2
 
@@ -361,7 +367,7 @@ def test_merging_brings_back_nothing_that_was_pruned(archive, node):
     """If writes are so rare that small segments expire before there are enough to merge, merging doesn't upload them
     again. With a write every two hours, and four hours retained, three to five states stay restorable."""
     uploader = node.uploader(archive, archive_retain=4 * HOUR)
-    for number in range(1, upload.MERGE_AFTER + 2):
+    for number in range(1, merging.MERGE_AFTER + 2):
         uploader.upload(node.write(seconds=2 * HOUR))
         uploader.tidy()
         assert min(number, 3) <= len(restorable(archive, node)) <= 5, number
@@ -428,7 +434,7 @@ def test_a_full_archive_does_not_keep_the_node_making_snapshots(archive, node, m
     node.revision = 10**15  # as after a restore, so the archive needs a snapshot
     make = node.snapshot
     began = node.time
-    monkeypatch.setattr(upload, "clock", lambda: node.time)
+    set_clock(monkeypatch, lambda: node.time)
     # Making a snapshot takes ten seconds, during which one entry is written.
     monkeypatch.setattr(node, "snapshot", lambda: node.write(seconds=10) and make())
     uploader = node.uploader(archive)
@@ -628,7 +634,7 @@ def test_the_segments_of_short_runs_are_merged(archive, node, has_history):
         uploader = node.uploader(archive)
         uploader.upload(node.write(seconds=60))
         uploader.tidy()
-    assert restorable(archive, node) == between(1, 200) and len(archive.files) < upload.MERGE_AFTER + 5
+    assert restorable(archive, node) == between(1, 200) and len(archive.files) < merging.MERGE_AFTER + 5
 
 
 @pytest.mark.parametrize("has_room", [True, False], ids=["room", "no room for a new snapshot"])
@@ -675,7 +681,7 @@ def test_a_snapshot_that_cannot_be_checked_is_not_deleted(archive, node, monkeyp
     uploader.upload(node.write(seconds=HOUR))
     before = dict(archive.files)
     node.time += 10 * HOUR
-    monkeypatch.setattr(upload, "check", fail)
+    monkeypatch.setattr(upload_checks, "check", fail)
     with pytest.raises(StorageError, match="not a usable snapshot"):
         uploader.tidy()
     assert archive.files == before
@@ -819,7 +825,7 @@ def test_a_member_that_has_only_looked_at_the_archive_remembers_it(tmp_path, nod
 def test_the_pause_after_a_refused_snapshot_gives_the_reason(monkeypatch):
     """The log shows only one error a minute, so each one must have the storage's reason."""
     monkeypatch.setattr(Memory, "write", deny)
-    monkeypatch.setattr(upload, "clock", count().__next__)
+    set_clock(monkeypatch, count().__next__)
     monkeypatch.setattr(upload, "REST", HOUR)
     node = Node(revision=5)
     uploader = node.uploader(Memory())
