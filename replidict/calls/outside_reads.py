@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Hashable, Mapping
 from contextlib import suppress
 from typing import override
 
-from replidict.calls.keyspace import Keyspace
+from replidict.calls.keyspace import Keyspace, revision_in
 from replidict.calls.read_set import Changed, ReadSet, is_storable, range_of_page
 from replidict.errors import EncodingError
 from replidict.fsm.key_range import KeyRange
@@ -40,10 +40,10 @@ class OutsideReads:
     def add_key(self, key: Hashable, item: Item | None) -> None:
         """Add the lookup of a key. `item` is its result."""
         reads = self._reads
-        revision = _revision_in(item)
+        revision = revision_in(item)
         with suppress(EncodingError):  # the key is too long to be stored, so it stays absent
             if reads.is_local(key):
-                self._repeat(lambda: _revision_in(reads.find(key)) == revision)
+                self._repeat(lambda: revision_in(reads.find(key)) == revision)
             elif (encoded := reads.encode_lookup(key)) is not None:
                 self.checks[encoded, revision] = None
 
@@ -103,10 +103,6 @@ class OutsideReads:
         with suppress(Changed):
             if not has_same_result():
                 self._reads.abort()
-
-
-def _revision_in(item: Item | None) -> int | None:
-    return None if item is None else item.revision
 
 
 class CheckedKeyspace(Keyspace):
