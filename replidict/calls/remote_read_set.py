@@ -76,7 +76,7 @@ class RemoteReadSet(ReadSet):
         super().__init__(keyspace, copy.mirrored_changes)
         self._copy = copy
         self._needs_node = False  # whether the transaction has read anything that this process doesn't copy
-        self._has_caught_up = False
+        self._has_caught_up = False  # whether `catch_up` was called, after which `stale` needs no further query
         self._count: int | None = None  # of all keys
 
     @override
@@ -179,10 +179,10 @@ class RemoteReadSet(ReadSet):
 
     @override
     def page(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[tuple[str, Any]]:
-        if prefix or limit is not None:
-            self._needs_node = self._needs_node or not self._copy.copies(prefix)
-        else:
-            self.everything("")
+        if not prefix and limit is None:
+            self.everything("")  # fetches a copy of all keys, from which the page is then read
+        elif not self._copy.copies(prefix):
+            self._needs_node = True
         return super().page(prefix, after, limit, reverse)
 
     @override
@@ -207,7 +207,9 @@ class RemoteReadSet(ReadSet):
     def _confirm_range(self, keys: KeyRange, revision: int | None) -> None:
         if not self._needs_node:
             super()._confirm_range(keys, revision)
-        elif not (self._is_current() and (revision == self.revision or self._had_range(keys))):
+            return
+        fits_earlier_reads = self._is_current() and (revision == self.revision or self._had_range(keys))
+        if not fits_earlier_reads:
             self._confirm_at_node()
 
     def _had_range(self, keys: KeyRange) -> bool:

@@ -80,8 +80,9 @@ class _WatchHistory(History):
 
     @override
     def lost(self, revision: int) -> HistoryLost:
-        skipped_to, oldest = self._lost_on_node
-        return lost_history(revision, oldest if skipped_to == self.oldest else self.oldest, self._machine.revision)
+        skipped_to, oldest_on_node = self._lost_on_node
+        was_lost_on_node = skipped_to == self.oldest  # otherwise this history has dropped changes itself since then
+        return lost_history(revision, oldest_on_node if was_lost_on_node else self.oldest, self._machine.revision)
 
 
 class RemoteWatches:
