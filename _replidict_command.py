@@ -1,6 +1,6 @@
 """Starts the `replidict` command quickly.
 
-`import replidict` loads the whole API and the node, which would make a short command such as `get` take 50% longer.
+`import replidict` loads the whole API and the node, which would make a short command such as `get` take twice as long.
 So this module is outside the package, and defers running the package's `__init__` until a public name is used.
 
 PYTEST_DONT_REWRITE: without this marker, pytest warns if the module was imported before pytest started.

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.support.serving import COMMAND
+from replidict import ReplicatedDict
 
 pytestmark = pytest.mark.slow
 
@@ -29,11 +29,45 @@ print(replidict.aio.open.__name__, hasattr(replidict, "other"))
     assert output_of(program, tmp_path / "d") == "[]\nopen False\n"
 
 
-def test_a_command_loads_only_what_it_needs():
-    """The command `replidict get` imports neither the dict's API nor Raft."""
-    command = [sys.executable, "-X", "importtime", COMMAND, "get", "--help"]
-    imported = subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stderr.split()
-    assert "replidict.client.rpc" in imported and not {"replidict.api", "replidict.raft"} & {*imported}
+def test_a_command_loads_only_what_it_needs(tmp_path):
+    """`replidict get` reads from a running node without importing the dict's API, Raft or the state machine."""
+    program = """
+import atexit, sys, _replidict_command
+_replidict_command._import_package_lazily()
+from replidict.client import rpc
+rpc.ACCEPT_WITHIN = 60
+atexit.register(lambda: print(*sys.modules))
+_replidict_command.main()
+"""
+    with ReplicatedDict(tmp_path, share=True, timeout=60) as d:
+        d["k"] = "v"
+        value, *imported = output_of(program, "get", "k", "--node", tmp_path, "--timeout", "1m").split()
+    assert value == "v"
+    assert not {"replidict.api", "replidict.raft", "replidict.fsm.commands", "pysyncobj"} & {*imported}
+
+
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("words", [["set", "k"], ["import", "-"]])
+def test_a_command_imports_no_part_of_its_release_after_it_has_waited_for_input(tmp_path, words):
+    """The release may be replaced while a command reads from a slow pipe. Starting a node afterwards needs no module
+    of the package that isn't loaded yet."""
+    program = """
+import io, sys, _replidict_command
+
+class Input(io.BytesIO):
+    def read(self, *arguments):
+        for name, module in list(sys.modules.items()):
+            if name.partition(".")[0] == "replidict" and "__path__" in vars(module):
+                module.__path__ = []
+        return super().read(*arguments)
+
+sys.stdin = io.TextIOWrapper(Input(b'{"k": 1}'))
+_replidict_command.main()
+"""
+    ReplicatedDict(tmp_path).close()
+    output_of(program, *words, "--node", tmp_path, "--timeout", "1m")
+    with ReplicatedDict(tmp_path) as d:
+        assert "k" in d
 
 
 @pytest.mark.further_cases_exhaustive

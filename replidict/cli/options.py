@@ -26,7 +26,7 @@ from replidict.security.secrets import Secret, read_secret, token_text, why_not_
 from replidict.security.tls import TLS
 from replidict.security.tokens import parse_token
 lazy from replidict.api.replicated_dict import ReplicatedDict  # most commands start faster without it
-lazy from replidict.cli.local_node import LocalNode
+lazy from replidict.cli.local_node import LocalNode, load_engine
 lazy from replidict.contrib.settings import ADAPTER_SETTINGS, settings_of, with_files
 
 
@@ -265,12 +265,15 @@ class NodeOptions:
     timeout: float
     protection: Protection = field(repr=False)
 
-    def connector(self, *, quiet: bool = False) -> Callable[..., Client]:
+    def connector(self, *, quiet: bool = False, later: bool = False) -> Callable[..., Client]:
         """Return a function that connects to the node that the user chose, or to the address that it is given.
-        `quiet` hides the progress of a node that has to be started."""
+        `quiet` hides the progress of a node that has to be started. `later` says that the command may connect only
+        after a long time."""
         nodes = self._reachable()
         if isinstance(nodes, list):
             return _network_connector(nodes, self.timeout, self.protection)
+        if later:
+            load_engine()
 
         def connect(to: str | None = None) -> Client:
             if to is None:

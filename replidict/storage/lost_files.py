@@ -32,9 +32,9 @@ from replidict.runtime.files import surely_exists
 from replidict.runtime.fork_hooks import closed_in_child
 from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.operating_system import inode_of, user_id
-from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
 from replidict.runtime.symlinks import FollowedPath
 from replidict.signals import ignoring
+lazy from replidict.runtime.poller import POLL_EVENT_TYPE, Poller  # the command starts faster without it
 
 RECENT_NS = 20_000_000
 """A change time is not trusted until it is this old, in nanoseconds (rule 2). Linux rounds it to at most 10 ms."""

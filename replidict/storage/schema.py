@@ -12,13 +12,13 @@ from typing import Any
 
 import msgspec
 
-from replidict.fsm import commands as cmd
 from replidict.fsm.autopilot_state import AutopilotState
 from replidict.messages.discovery_messages import Promises
 from replidict.messages.peer_messages import Acknowledged, Entry
 from replidict.runtime.crc import crc32
 from replidict.runtime.long_work import keep_alive, with_keep_alive
 from replidict.version import LEVEL, OLDEST
+lazy from replidict.fsm import commands as cmd  # the command starts faster without it
 
 # -- records ----------------------------------------------------------------------------------------------------------
 #

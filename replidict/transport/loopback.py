@@ -28,10 +28,10 @@ from pathlib import Path
 
 from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.operating_system import open_secret
-from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
 from replidict.runtime.threads import clock
 from replidict.transport.proofs import Side, sides_of, transcript_of
 from replidict.transport.sockets import closed_on_error, dial, listener_at, receive_exactly
+lazy from replidict.runtime.poller import POLL_EVENT_TYPE, Poller  # the command starts faster without it
 
 IS_USED = sys.platform == "win32"
 """Whether dicts are shared in this way. Tests set it on other systems, too."""

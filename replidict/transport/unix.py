@@ -6,7 +6,7 @@ Rules:
 1. The socket's mode is set to 0600 before it is renamed into place. The process at the other end of a connection must
    have the same user id, as reported by the operating system.
 2. If a killed process has left its socket behind, the next process that listens replaces it in one atomic step.
-3. Only `ask`, `receive` and `await_end` block. A `UnixConnection` that has failed is only marked as `dead`.
+3. Only `ask`, `receive` and `leave` block. A `UnixConnection` that has failed is only marked as `dead`.
    Its owner closes it later, and never during a poll.
 4. A forked child closes these sockets. Otherwise the child would keep a connection open after its parent has died, and
    the process at the other end would not notice the death.
@@ -28,12 +28,12 @@ from replidict.runtime import nonblocking
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.operating_system import DIRECTORY, system_timeout, user_id
-from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
 from replidict.runtime.threads import clock
 from replidict.signals import ignoring
 from replidict.transport import loopback
 from replidict.transport.framing import FrameReader, WireError, frame
 from replidict.transport.sockets import closed_on_error, receive_exactly
+lazy from replidict.runtime.poller import POLL_EVENT_TYPE, Poller  # the command starts faster without it
 
 NAME = "attach"
 """The name of the socket in a node's directory."""
@@ -49,6 +49,9 @@ READ_BYTES = 64 * 1024
 
 FULL_BYTES = 1024 * 1024
 """While more bytes than this are waiting to be sent, the owner of a connection should not queue any more."""
+
+LEAVE_WITHIN = 3.0
+"""How long the last user of a node process waits until that has released the directory, in seconds."""
 
 BACKLOG = 128
 
@@ -161,9 +164,11 @@ def receive(sock: socket.socket) -> bytes:
     return answer if len(answer) == size else b""
 
 
-def await_end(sock: socket.socket, seconds: float) -> None:
-    """Wait up to `seconds` for the other end to close the connection, then close this end."""
+def leave(sock: socket.socket, seconds: float) -> None:
+    """Stop sending, wait up to `seconds` for the other end to close the connection, and then close this end."""
     deadline = clock() + seconds
+    with suppress(OSError):
+        sock.shutdown(socket.SHUT_WR)
     with sock, ignoring(OSError):
         while True:
             sock.settimeout(max(deadline - clock(), 0.0))

@@ -4,11 +4,14 @@ import json
 import subprocess
 import sys
 
+import click
 import pytest
 
 from replidict import Options, ReplicatedDict
 from replidict.cli.local_node import LocalNode
 from replidict.errors import InUseError
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.messages.client_messages import GetRequest
 from replidict.node.lifecycle import node_runner, opening
 from replidict.storage import last_run
 from replidict.storage.directory import Directory, level_of
@@ -41,6 +44,16 @@ def test_commands_reach_a_shared_node_without_an_address(tmp_path, caplog):
         reverted = run(url, "revert", url, "--at", "1")
         assert "1 deleted" in reverted.stdout and "REPLIDICT_NODE" not in reverted.stderr
     assert "runs with" not in caplog.text
+
+
+@pytest.mark.slow
+def test_a_command_keeps_the_node_of_a_program_running(tmp_path):
+    """A command that uses a program's shared node can go on after the program has closed its dict."""
+    with ReplicatedDict(tmp_path, share=True, timeout=60) as d, click.Context(click.Command("get")):
+        d["k"] = "v"
+        with LocalNode(str(tmp_path), {}).connect(60, quiet=True) as client:
+            d.close()
+            assert client.request(GetRequest, encode_key("k"), linearizable=True).value == encode("v")
 
 
 @pytest.mark.slow
