@@ -115,8 +115,10 @@ def test_a_restored_node_must_wait(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_story_sees_committed_entries_that_are_only_on_disk(monkeypatch):
     """The checker compares whole logs, also if a node has dropped its applied entries from memory."""
-    monkeypatch.setattr("replidict.storage.log.MEMORY_BYTES", 0)
     monkeypatch.setattr("replidict.storage.log.ROWS_AT_ONCE", 1)
     with story_after("abc", Search()) as story:
-        commit_index = story.machines["a"].node.engine.state.commit_index
-        assert sorted(story.directories["a"][-1].committed) == list(range(1, commit_index + 1))
+        engine = story.machines["a"].node.engine
+        engine.log.most_memory = 0
+        engine.log.release_memory(engine.state.last_applied)
+        story.take("abc")
+        assert sorted(story.directories["a"][-1].committed) == list(range(1, engine.state.commit_index + 1))
