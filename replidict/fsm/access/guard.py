@@ -224,6 +224,7 @@ class TokenGuard:
             raise self._denied(f"has {LEASES_MAX:,} leases, which is the maximum: release some")
 
     def _count_request(self, text: str) -> None:
+        """Count a new request that stores this text. Raises `AccessDenied` if the token has too many."""
         requests = self._earlier_requests + self._new_requests
         if requests >= REQUESTS_MAX:
             raise self._denied(f"holds or awaits {REQUESTS_MAX:,} locks and jobs, which is the maximum")
@@ -238,6 +239,7 @@ class TokenGuard:
             self._new_series.add(prefix)
 
     def _count_sum_bytes(self, size: int) -> None:
+        """Count the bytes of huge numbers that increments add up. Raises `AccessDenied` if the batch has too many."""
         if size > COMPARED_MAX:
             keep_alive()
             self._sum_bytes += size

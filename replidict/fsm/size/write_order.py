@@ -88,6 +88,7 @@ class WriteOrder:
             removed_count += count
 
     def _delete(self, run_index: int, index: int, count: int) -> None:
+        """Remove `count` items from a run, from `index` on. An emptied run is dropped, unless it is the only one."""
         del self._runs[run_index][index : index + count]
         if not self._runs[run_index] and self._bounds:
             del self._runs[run_index], self._bounds[max(run_index - 1, 0)]
