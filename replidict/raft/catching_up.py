@@ -18,7 +18,10 @@ class ProgressMarks:
         self._is_retry = False  # whether the work on a snapshot has ended, and nothing has advanced since
 
     def have_advanced(self) -> bool:
-        """Whether a transfer has come further than ever since the last call, or a snapshot is being prepared for it."""
+        """Record how far the transfers are, and return whether one has set a new record since the last call.
+
+        Creating or checking a snapshot also counts as progress, unless an earlier snapshot has led to none.
+        """
         engine = self._engine
         if engine.state.term != self._term:  # a new leader begins its snapshots anew
             self._term = engine.state.term
@@ -36,6 +39,7 @@ class ProgressMarks:
         return has_advanced or (is_in_background and not self._is_retry)
 
     def _marks(self) -> dict[str, tuple[int, int]]:
+        """Return how far each receiver is: its log index, and how many bytes of a snapshot it has."""
         state = self._engine.state
         if state.is_leader:
             return {

@@ -104,24 +104,21 @@ class DigestComparison:
         if not state.is_leader:
             return
         now = state.clock()
-        if not self._is_slow():
+        is_quick = not self._is_slow()
+        if is_quick:
             self._last_quick_at = now
-        if self._is_due(now):
+        has_waited_enough = now >= self._last_quick_at + DELAY  # a slow digest delays writes, so it is put off (rule 1)
+        if (is_quick or has_waited_enough) and self._is_due(now):
             self._begin_comparison(now)
         if self.differing:
             self.differing &= state.peers.keys()  # forget the members that were removed
             self._log_difference(now)
 
     def _is_due(self, now: float) -> bool:
-        """Leader: whether to begin a comparison now. While computing the digest would delay writes, the comparison is
-        put off, but for no more than `DELAY` seconds (rule 1)."""
+        """Leader: whether the pause after the last comparison is over, and the state has changed since."""
         if now < self._next_comparison_at:
             return False
-        if self.latest is not None and self._state.last_applied <= self.latest.index:
-            return False  # nothing has changed since the last one
-        is_quick = self._last_quick_at == now  # `tick` has just set it, unless the digest is slow
-        has_waited_enough = now >= self._last_quick_at + DELAY
-        return is_quick or has_waited_enough
+        return self.latest is None or self._state.last_applied > self.latest.index
 
     def _begin_comparison(self, now: float) -> None:
         """Leader: compute this node's digest at the last applied index, and have every peer asked for its own."""

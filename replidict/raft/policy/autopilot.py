@@ -319,12 +319,8 @@ class Autopilot:
             return
         commits.append((now, state.commit_index))
         long_ago = now - max(RECONNECT, state.options.election_timeout)
-        while True:
-            noted_at, commit_index = commits[0]
-            if noted_at > long_ago:
-                return  # at the latest, this is true of the pair that was just appended
-            self._required_index = commit_index
-            commits.popleft()
+        while commits[0][0] <= long_ago:  # at the latest, the pair that was just appended ends the loop
+            _, self._required_index = commits.popleft()
 
     def _observe(self, now: float) -> None:
         """Update the silence and health of all peers. If this node has not looked for a long time, it can't know how
@@ -355,8 +351,7 @@ class Autopilot:
         """Whether a member has shown any sign of life since this node last looked (rule 1)."""
         state = self._state
         if not peer.connected:  # it is alive if any other member is connected to it
-            reports = [other.report for other in state.peers.values() if other.report is not None]
-            return any(peer.address in report.links for report in reports)
+            return any(peer.address in other.reach for other in state.peers.values())
         if state.is_leader:
             since = self._observed_at - state.options.election_timeout  # an answer may take an election timeout
             return peer.heard_at > since

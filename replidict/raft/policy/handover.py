@@ -227,11 +227,8 @@ class RecentCommits:
         """
         if self._time_share > DISK_BOUND:
             return 1  # the commits are large because the disk is slow, so their size is no excuse
-        most_parts = 1.0
-        for size, entries in self._sizes:
-            parts = min(size / SMALL_COMMIT, entries)  # an entry is never split
-            most_parts = max(most_parts, parts)
-        return most_parts
+        parts = [min(size / SMALL_COMMIT, entries) for size, entries in self._sizes]  # an entry is never split
+        return max(1.0, *parts)
 
 
 class HandoverJudge:
