@@ -33,7 +33,7 @@ from replidict.node.backups import Backups
 from replidict.node.raft_node import RaftNode
 from replidict.node.relays.codec_relay import RelayedCodec
 from replidict.node.relays.relay import Relay
-from replidict.node.serving.copy_feed import CopyFeed, Subscriber
+from replidict.node.serving.copy_feed import CopyFeed, Subscriber, invalid_message
 from replidict.node.serving.local_clients import LocalClients
 from replidict.node.serving.log_feed import upgrade_advice
 from replidict.options import NO_NETWORK
@@ -219,7 +219,7 @@ class AttachedProcesses(CopyFeed[_Process]):
         try:
             message = msg.decode_from_attached(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise WireError("protocol", f"not a message of this release: {error}") from error
+            raise invalid_message(error) from error
         if not process.attached and not isinstance(message, _FIRST_MESSAGES):
             raise WireError("protocol", "it has sent a message before attaching")
         match message:

@@ -30,7 +30,7 @@ from replidict.messages import copy_messages as msg
 from replidict.messages.effects import encode_effects
 from replidict.node.admin import ClusterAdmin
 from replidict.node.raft_node import RaftNode
-from replidict.node.serving.copy_feed import CopyFeed, Subscriber
+from replidict.node.serving.copy_feed import CopyFeed, Subscriber, invalid_message
 from replidict.node.serving.effect_feed import EffectFeed
 from replidict.node.serving.log_feed import upgrade_advice
 from replidict.node.serving.token_feed import Allowance, TokenFeed
@@ -93,7 +93,7 @@ class _RemoteProcess(Subscriber):
 def cluster_identity(node: RaftNode) -> str:
     """Return a str that differs between any two clusters that serve connected processes. `restore` and
     `recover` change its first part, and wiping the cluster and creating it again changes the second."""
-    return f"{node.store.member.identity.cluster_id} {node.machine.system_rows.get('identity', b'').decode()}"
+    return f"{node.store.member.identity.cluster_id} {node.machine.origin.decode()}"
 
 
 class ConnectedProcesses(CopyFeed[_RemoteProcess]):
@@ -163,7 +163,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         try:
             message = msg.decode_from_connected(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise WireError("protocol", f"not a message of this release: {error}") from error
+            raise invalid_message(error) from error
         is_out_of_order = isinstance(message, msg.Connect) == process.accepted  # a second `Connect`, or none yet
         if is_out_of_order and not isinstance(message, msg.Urgent):
             raise WireError("protocol", "a process must introduce itself first, and only once")

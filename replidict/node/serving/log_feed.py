@@ -138,6 +138,7 @@ class LogFeed(Feed):
         return True
 
     def _begin_state(self) -> None:
+        """Take a view of the whole state, which `_state_sender` then sends in chunks, and keep the log after it."""
         machine = self._node.machine
         applied = machine.applied_index
         sessions = [(number, each.sequence, each.used, list(each.replies)) for number, each in machine.sessions.items()]

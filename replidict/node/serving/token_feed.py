@@ -426,6 +426,7 @@ class TokenFeed(EffectFeed):
 
     @override
     def on_outcome(self, command_id: tuple[int, int] | bytes, outcome: SessionOpened | BatchApplied) -> None:
+        """Queue an outcome, charge it to the token's allowance until it is sent, and log the writes it denies."""
         super().on_outcome(command_id, outcome)
         results = outcome.results if isinstance(outcome, BatchApplied) and isinstance(outcome.results, list) else []
         command_bytes = 0 if command_id in self._awaited_commands else self._refund(command_id)
