@@ -12,7 +12,7 @@ from typing import Self
 
 from replidict.aio.calls import ended
 from replidict.aio.waiting import Driver, TaskWaiter
-from replidict.api.leadership import BaseLeadership, WorkResult, failure_of, next_pause
+from replidict.api.leadership import BaseLeadership, WorkResult, failure_of
 from replidict.api.locks import Held, release
 from replidict.errors import ReplidictError
 from replidict.local_copy.locks import LockSpec
@@ -73,19 +73,16 @@ class Leadership(BaseLeadership):
     async def _campaign(self) -> None:
         """Acquire the lock and run the work, repeatedly, until the work finishes or this candidate is stopped."""
         await asyncio.sleep(0)  # an eager task would run before the program has got this candidate
-        copy = self._copy
-        pause = 0.0
         while True:
             waiter = self._driver.waiter()
             held = await self._acquire(waiter)
             if held is None:
                 return
-            began = copy.clock()
+            began = self._copy.clock()
             result = await self._lead(held, waiter)
             if result is WorkResult.FINISHED:
                 return
-            pause = next_pause(pause, copy.clock() - began) if result is WorkResult.FAILED else 0.0
-            await asyncio.sleep(pause * copy.consensus.rng.uniform(1, 2))
+            await asyncio.sleep(self._back_off(result, began))
 
     async def _acquire(self, waiter: TaskWaiter) -> Held | None:
         """Wait for the lock, however long that takes. Returns None if it can't be requested."""

@@ -72,6 +72,7 @@ class BaseLeadership(Unpicklable):
         self._timeout = core.timeout
         self._core: DictCore[Any, Any] | None = core  # keeps the dict open until this candidate has stopped
         self._held: Held | None = None
+        self._pause = 0.0  # the last backoff, or 0 if the last run of the work did not fail
         self.error: Exception | None = None
         """The most recent error, whether `work` raised it or it stopped this candidate. None if there was none."""
 
@@ -83,6 +84,12 @@ class BaseLeadership(Unpicklable):
     def _wait_for_lock(self, waiter: Waiter) -> Steps[Held | None]:
         """Wait for the candidate's lock. Returns None if the candidate is stopped."""
         return acquire(waiter, self._core, self._spec, seconds=None)
+
+    def _back_off(self, result: WorkResult, began: float) -> float:
+        """Return how many seconds to wait before asking for the lock again. `began` is when the work has begun."""
+        ran_for = self._copy.clock() - began
+        self._pause = next_pause(self._pause, ran_for) if result is WorkResult.FAILED else 0.0
+        return self._pause * self._copy.consensus.rng.uniform(1, 2)
 
     def _report_failed_request(self, error: ReplidictError, log: logging.Logger) -> None:
         """Store and log why the lock can't be requested, unless the whole dict is closed or has stopped."""
@@ -163,7 +170,6 @@ class Leadership(BaseLeadership):
 
     def _campaign(self) -> None:
         """Acquire the lock and run the work, repeatedly, until the work finishes or this candidate is stopped."""
-        pause = 0.0
         while not self._stopping.is_set:
             held = self._acquire()
             if held is None:
@@ -172,8 +178,7 @@ class Leadership(BaseLeadership):
             result = self._lead(held)
             if result is WorkResult.FINISHED:
                 return
-            pause = next_pause(pause, self._copy.clock() - began) if result is WorkResult.FAILED else 0.0
-            self._stopping.wait(pause * self._copy.consensus.rng.uniform(1, 2))
+            self._stopping.wait(self._back_off(result, began))
 
     def _acquire(self) -> Held | None:
         """Wait for the lock. Returns None if `stop` has ended the wait, or if the lock can't be requested."""
