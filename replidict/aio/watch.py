@@ -75,14 +75,14 @@ class Watch[K: Hashable = Any, V = Any](BaseWatch[K, V], WaitingIterator[Change[
     ) -> None:
         super().__init__(driver)
         self._reader = ChangeReader(driver.core, key, prefix, after, snapshot, resync, self._waiter.wake)
-        self._is_new = after is None and self._reader.needs_start
-        if self._is_new and not snapshot:
-            asyncio.get_running_loop().call_soon(self._no_longer_new)
-        elif not self._is_new and self._reader.wants_state:
+        self._needs_start = after is None and self._reader.needs_start
+        if self._needs_start and not snapshot:  # `_start` says why it must come before the event loop runs
+            asyncio.get_running_loop().call_soon(self._skip_start)
+        elif not self._needs_start and self._reader.needs_snapshot:  # otherwise `_start` requests it
             self._reader.request_snapshot()
 
-    def _no_longer_new(self) -> None:
-        self._is_new = False
+    def _skip_start(self) -> None:
+        self._needs_start = False
 
     @override
     async def _start(self) -> None:
@@ -91,10 +91,10 @@ class Watch[K: Hashable = Any, V = Any](BaseWatch[K, V], WaitingIterator[Change[
         That may move the start of the watch forward. So without a snapshot, it is skipped if the event loop has run
         since the constructor: the program may have made changes meanwhile, and must get those too.
         """
-        if self._is_new:
-            self._is_new = False
+        if self._needs_start:
+            self._needs_start = False
             await self._waiter.run(self._reader.start_now(self._waiter))
-            if self._reader.wants_state:
+            if self._reader.needs_snapshot:
                 self._reader.request_snapshot()
 
     async def next(self, timeout: Seconds | None = None) -> Change[K, V] | None:

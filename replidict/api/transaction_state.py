@@ -199,13 +199,13 @@ class OwnWrites(dict[Hashable, KeyWrites]):
 
     def count(self, reads: ReadSet) -> int:
         """Return the number of keys in the whole dict after these writes."""
-        if self._maybe_new is None:
+        if self._maybe_new is None:  # the first count: any written key may be new, and each removed one has existed
             self._maybe_new = [*self]
             self._growth = -sum(own.value is None for own in self.values())
-        count, new_count = reads.count(self._maybe_new)
+        stored_count, new_count = reads.count(self._maybe_new)
         self._maybe_new = []
         self._growth += new_count
-        return count + self._growth
+        return stored_count + self._growth
 
     def listing(self, keyspace: Keyspace, base: Mapping[Hashable, Item]) -> OwnListing:
         """Return the content of a keyspace with these writes applied. Later writes keep it up to date. `base` is the
@@ -390,6 +390,7 @@ class TransactionState:
         self.note_growth(b"")
 
     def _uncancelled_entries(self) -> Iterator[cmd.Append | cmd.PutJob]:
+        """Yield the `entries`, except for the unique jobs whose name the body has cancelled after putting them."""
         for count_before, entry in enumerate(self.entries):
             removal = cmd.RemoveJob(entry.prefix, entry.unique) if isinstance(entry, cmd.PutUniqueJob) else None
             if removal is None or self.cancels.get(removal, 0) <= count_before:
@@ -443,7 +444,7 @@ class TransactionState:
         if self.reads.ranges:
             commit.ranges = [(keys, *seen) for keys, seen in self.reads.ranges.items()]
             commit.read_at = self.reads.revision
-        if outside := self.outside_reads:
+        if outside := self.outside_reads:  # those that the body has made through the dict, at various revisions
             commit.checks += outside.checks
             commit.ranges += outside.ranges
             commit.read_at = 0

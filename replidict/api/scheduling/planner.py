@@ -63,6 +63,7 @@ class Planner:
         if self._last_record is None or (stored.last or EPOCH) >= (self._last_record.last or EPOCH):
             self._last_record = stored
         if stored.when == self._times.text:
+            # Keep the earlier of the two times, unless it comes from a clock that had not been set.
             if _is_unset(self._since, stored.since):
                 self._since = stored.since
             elif not _is_unset(stored.since, self._since):
