@@ -850,3 +850,9 @@ def test_a_transaction_does_not_wait_for_the_writes_of_other_threads(d):
         in_threads(lambda: d.submit("key", 1))
         with d.transaction(linearizable=False, timeout=0.1) as t:
             assert t["key"] == 0
+
+
+def test_transact_passes_on_a_stop_iteration(d):
+    """`transact` raises its function's error unchanged, even one that a generator would turn into a `RuntimeError`."""
+    with pytest.raises(StopIteration):
+        d.transact(lambda t: next(iter(t.scan("missing/"))))
