@@ -43,7 +43,7 @@ class SideConnection:
         if (connection := self._connection) is None:
             return
         try:
-            if connection.is_open():
+            if connection.poll_handshake():
                 while self._unsent:
                     connection.send(self._unsent.pop(0))
         except ReplidictError:

@@ -56,7 +56,7 @@ class _Probe:
             raise ReplidictError(f"the probe has taken more than {LONGEST_PROBE:g} s")
         if self._ping_sent_at is not None and now > self._ping_sent_at + PROMPT:
             raise ReplidictError("it is slow")
-        if not self.connection.is_open():
+        if not self.connection.poll_handshake():
             if now >= self._began_at + ATTEMPT_TIMEOUT:
                 raise ReplidictError("it doesn't answer")
         elif self._ping_sent_at is None:
@@ -135,7 +135,7 @@ class WayBack:
                 self._connection = self._dialer.dial(host.address, host.target, self._on_message)
             connection = self._connection
             has_caught_up = applied >= probe.passed_at
-            if connection.is_open() and may_move and has_caught_up:
+            if connection.poll_handshake() and may_move and has_caught_up:
                 self._connection = None  # so that `close` ends only the probe
                 self.close()
                 return host, connection

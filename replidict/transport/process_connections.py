@@ -95,9 +95,9 @@ class DialedConnection(ProcessConnection):
         buffered = unacknowledged_bytes(connection.sock)
         return connection.sent_bytes - buffered, buffered + len(connection.unsent_chunk) + connection.queued
 
-    def is_open(self) -> bool:
-        """Whether the handshake is complete. If it is, this call also makes the connection ready for use: it sets
-        `max_bytes`, and installs the handler for messages. So poll this before sending anything.
+    def poll_handshake(self) -> bool:
+        """Return whether the handshake is complete. If it is, make the connection ready for use: set `max_bytes`, and
+        install the handler for messages. Nothing may be sent until this has returned True.
 
         Raises `SecurityError` if the handshake has failed because of the credentials, and `ReplidictError` if it has
         failed for another reason, or if the next attempt will use renewed certificates.

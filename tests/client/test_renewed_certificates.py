@@ -55,7 +55,7 @@ def dial_again(program):
     copy = copy_of(program)
     link = link_of(copy)
     connection = copy.call_and_wait(lambda: link._dialer.dial(link.host.address, link.host.target, lambda body: None))
-    wait_until(lambda: copy.call_and_wait(connection.is_open), "the node has accepted the certificate")
+    wait_until(lambda: copy.call_and_wait(connection.poll_handshake), "the node has accepted the certificate")
     copy.call_and_wait(connection.close)
 
 

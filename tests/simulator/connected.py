@@ -86,7 +86,7 @@ class SimulatedEnd:
         self._on_message = on_message
         self._on_activity = on_activity
 
-    def is_open(self) -> bool:
+    def poll_handshake(self) -> bool:
         if self.dead:
             raise ReplidictError(self.why)
         return self.opened

@@ -104,7 +104,7 @@ class Holder:
         self.messages: list[Any] = []
         self.effects: list[Any] = []
         self.connection = self._dialer.dial(address, self._dialer.resolve(address)[0], self._on_message)
-        self.until(self.connection.is_open)
+        self.until(self.connection.poll_handshake)
         self._number = 2**40
 
     def __enter__(self) -> Holder:

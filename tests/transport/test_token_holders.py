@@ -146,7 +146,7 @@ class Gate:
         """Return a connection that the node serves, or raise the error of its handshake."""
         connection = self.dial(security)
         count = len(self.served)
-        self.net.run(lambda: connection.is_open() and len(self.served) > count)
+        self.net.run(lambda: connection.poll_handshake() and len(self.served) > count)
         return connection
 
 
@@ -168,7 +168,7 @@ def test_a_node_that_lags_waits_for_the_token(gate):
     connection = gate.dial()
     gate.net.run(lambda: gate.wire.token_gate.waiting)
     gate.verifiers[TOKEN.id] = TOKEN.verifier
-    gate.net.run(lambda: connection.is_open() and gate.served)
+    gate.net.run(lambda: connection.poll_handshake() and gate.served)
     assert gate.served[0].token_id == TOKEN.id
 
 
