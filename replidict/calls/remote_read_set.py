@@ -64,7 +64,8 @@ class Answers:
             raise ReplidictError(
                 f"this transaction ran out of time after reading {counted(len(self._known), 'uncopied key')}, and "
                 "nothing was written. Its function runs again for each such key, so it must read the same keys each "
-                "time, and not too many: choose random keys outside of it, or add their prefix to copy="
+                "time: choose random keys outside of it. If they are many, first read them all with t.get_many(keys), "
+                "or add their prefix to copy="
             )
         self._known[encode_query(query)] = yield from waiter.ask(query, seconds)
 
@@ -78,6 +79,7 @@ class RemoteReadSet(ReadSet):
         self._needs_node = False  # whether the transaction has read anything that this process doesn't copy
         self._has_caught_up = False  # whether `catch_up` was called, after which `stale` needs no further query
         self._count: int | None = None  # of all keys
+        self._last_page: dict[Hashable, Item] = {}  # a body often goes on to read or remove the keys of a scan
 
     @override
     def is_local(self, key_or_prefix: Hashable) -> bool:
@@ -119,6 +121,8 @@ class RemoteReadSet(ReadSet):
         if key not in self._seen:
             if is_copied:
                 self._read_copied(key, encoded)
+            elif key in self._last_page:  # `page` has made sure that it fits the other reads
+                self._seen[key] = self._last_page[key]
             else:
                 self._read_at_node({key: encoded})
         seen = self._seen[key]
@@ -169,6 +173,7 @@ class RemoteReadSet(ReadSet):
 
     @override
     def count(self, keys: Collection[Hashable]) -> tuple[int, int]:
+        self.fetch(keys)
         lacking = sum(self.find(key) is None for key in keys)
         self._needs_node = True
         if self._count is None or not self._is_current():
@@ -183,7 +188,9 @@ class RemoteReadSet(ReadSet):
             self.everything("")  # fetches a copy of all keys, from which the page is then read
         elif not self._copy.copies(prefix):
             self._needs_node = True
-        return super().page(prefix, after, limit, reverse)
+        pairs = super().page(prefix, after, limit, reverse)
+        self._last_page = dict(pairs)
+        return pairs
 
     @override
     def _copy_all(self) -> Mapping[Hashable, Item]:

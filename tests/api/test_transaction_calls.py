@@ -329,14 +329,34 @@ def test_an_edit_may_store_a_changed_copy(d, store):
     assert before["seats"] == [] and d["order"]["seats"] == ["7A"]
 
 
+@pytest.mark.parametrize(
+    ("body", "result"),
+    [
+        pytest.param(lambda t, keys: [*t.get_many(["b/absent", *keys]).values()], [*range(10)], id="get_many"),
+        pytest.param(
+            lambda t, keys: [t.pop(key) for key, _ in t.scan("b/", limit=10)], [*range(10)], id="scanned keys"
+        ),
+        pytest.param(lambda t, keys: t.update((f"{key}/new", 0) for key in keys) or len(t) >= 20, True, id="len"),
+    ],
+)
 @in_a_loop
-async def test_get_many_asks_the_node_once(d):
-    """A coroutine's function runs again for each answer that it needs."""
+async def test_keys_that_are_known_together_need_no_query_each(d, body, result):
+    """A coroutine's function runs again for each answer that it needs. `len` needs one more, for the count."""
     pairs = {f"b/{number}": number for number in range(10)}
     await d.aio.update(pairs)
     runs = []
-    assert await d.aio.transact(lambda t: runs.append(t) or t.get_many(["b/absent", *pairs])) == pairs
-    assert len(runs) <= 2
+    assert await d.aio.transact(lambda t: runs.append(t) or body(t, pairs)) == result
+    assert len(runs) <= 3
+
+
+def test_a_scanned_key_that_is_read_again_is_checked(d):
+    """The read has the value of the scan, and the conflict names the key."""
+    d["b/k"] = 1
+    with pytest.raises(TransactionConflict) as raised, d.transaction() as t:
+        assert t.scan("b/") == [("b/k", 1)]
+        assert t.pop("b/k") == 1
+        write_concurrently(d.set, "b/k", 2)
+    assert raised.value.keys == ("b/k",) and d["b/k"] == 2
 
 
 # -- counters ----------------------------------------------------------------------------------------------------------
