@@ -2,10 +2,18 @@
 
 from contextlib import contextmanager
 from dataclasses import dataclass
+from decimal import Decimal
 from functools import partial
+from typing import Annotated
+from unittest.mock import patch
 
+import pytest
+from msgspec import Meta
+
+from replidict import DecodingError, EncodingError
 from replidict.local_copy.calls import NOTHING
-from replidict.local_copy.waiting import on_write
+from replidict.local_copy.waiting import ANSWER_TIME, Waiter, on_write
+from tests.support.internals import copy_of
 
 
 @dataclass
@@ -55,6 +63,54 @@ def test_a_typed_increment_notices_that_its_key_was_created(d):
         with overtaken_by(partial(numbers.set, "k", 5, ttl=3600)):
             assert numbers.increment("k", ttl=ttl) == 6
         assert round(numbers.ttl("k") / 3600) == 1
+
+
+@pytest.mark.parametrize("kind", [int, float, Decimal])
+def test_an_increment_of_a_plain_number_loses_at_most_once(any_dict, kind):
+    """Each of its writes is overtaken, as it would be by a busy writer that is closer to the leader."""
+    numbers = any_dict.sub("numbers/", type=kind)
+    rival = partial(numbers.increment, "k", 10)
+    with overtaken_by(rival, rival), patch.object(Waiter, "write", autospec=True, side_effect=Waiter.write) as write:
+        assert repr(numbers.increment("k")) == repr(kind(21))
+    assert write.call_count == 4  # two of them are the rival's
+    assert repr(any_dict["numbers/k"]) == repr(kind(21))
+
+
+@pytest.mark.parametrize(
+    ("kind", "values", "error"),
+    [
+        (int, [1.5], DecodingError),
+        (int, [1, "text"], DecodingError),
+        (Annotated[int, Meta(le=5)], [1, 5], EncodingError),
+    ],
+)
+def test_an_increment_that_was_overtaken_still_checks_its_type(d, kind, values, error):
+    """It leaves the last of the other writers' values as it is."""
+    with overtaken_by(*(partial(d.set, "numbers/k", each) for each in values)), pytest.raises(error):
+        d.sub("numbers/", type=kind).increment("k")
+    assert d["numbers/k"] == values[-1]
+
+
+def test_an_increment_that_was_overtaken_ignores_a_default_that_it_does_not_need(d):
+    """That default would not fit the type."""
+    numbers = d.sub("numbers/", type=int)
+    numbers["k"] = 1
+    with overtaken_by(partial(numbers.set, "k", 5)):
+        assert numbers.increment("k", default=0.5) == 6
+
+
+def test_a_retry_just_before_the_deadline_has_time_to_commit(d):
+    """It would otherwise raise `OutcomeUnknown` on a healthy cluster."""
+    numbers = d.sub("numbers/", type=int)
+    numbers["k"] = 1
+    with (
+        patch.object(type(copy_of(d)), "time_left", return_value=1e-9),
+        patch.object(Waiter, "write", autospec=True, side_effect=Waiter.write) as write,
+        overtaken_by(partial(numbers.set, "k", 5)),
+    ):
+        assert numbers.pop("k") == 5
+    _, _, seconds = write.call_args.args
+    assert seconds == ANSWER_TIME
 
 
 def test_unknown_fields_that_have_just_been_written_are_kept(any_dict):
