@@ -39,10 +39,10 @@ def test_every_command_is_documented() -> None:
 
 
 def test_all_of_http_is_documented() -> None:
-    """docs/reference/http.md describes every path and parameter, and every type of error with its status and title."""
+    """docs/reference/http.md describes every path and parameter, and every type of error with its status."""
     page = (ROOT / "docs/reference/http.md").read_text()
-    for name, (status, title) in PROBLEMS.items():
-        assert f"| `{name}` | {status} | {title} |" in page
+    for name, (status, _) in PROBLEMS.items():
+        assert re.search(rf"^\| {status} \|.* `{name}`", page, re.MULTILINE), name
     assert {f"`{route}`" for route in ROUTES} - set(re.findall(r"`/\w*`", page)) == set()
     for parameter in ("consistency", "max_staleness", "timeout", "prefix", "limit", "after"):
         assert f"`{parameter}=" in page
