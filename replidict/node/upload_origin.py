@@ -2,21 +2,24 @@
 
 import os
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from math import inf
 from pathlib import Path
 from typing import override
+
+import msgspec
 
 from replidict.local_copy.waiting import Waiter, run
 from replidict.messages.peer_messages import Entry
 from replidict.node.backups import Backups
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
+from replidict.runtime.operating_system import inode_of
 from replidict.storage.archive.node_files import CHECKED, SEEN, read_note
 from replidict.storage.archive.origin import NodeFacts, UploadOrigin
 from replidict.storage.archive.places import Folder
-from replidict.storage.atomic_files import make_private, owner_only_opener, remove, remove_all
+from replidict.storage.atomic_files import make_private, owner_only_opener, read_small_file, remove, remove_all
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.disk_space import spare_reserve
 from replidict.storage.snapshot import Snapshot
@@ -26,6 +29,18 @@ UPLOADING = "uploading-"
 
 ATTEMPT = f"{UPLOADING}log"
 """While a run uploads its first segment, and that is large, this file has the index of the segment's first entry."""
+
+
+def _read_checked(directory: Path) -> Mapping[str, str]:
+    """Return what `note_checked` has saved in this very directory. A copy of it may be on another machine, where the
+    same location is another archive."""
+    try:
+        inode, fingerprints = msgspec.json.decode(
+            read_small_file(directory / CHECKED), type=tuple[tuple[int, int], dict[str, str]]
+        )
+    except ValueError:  # the file is missing or garbled, or is that of an earlier release
+        return {}
+    return fingerprints if inode == inode_of(directory) else {}
 
 
 class NodeOrigin(UploadOrigin):
@@ -42,24 +57,24 @@ class NodeOrigin(UploadOrigin):
         with suppress(OSError, ValueError):
             self.stalled_at = int((directory / ATTEMPT).read_bytes())
         self.seen_folder = read_note(directory / SEEN)
-        self.checked_snapshot = read_note(directory / CHECKED)
+        self.checked_files = _read_checked(directory)
         remove_all(directory, UPLOADING)
 
     @override
     def note_seen(self, folder: str) -> None:
         self.seen_folder = folder
-        self._write_note(SEEN, folder)
+        self._write_note(SEEN, os.fsencode(folder))
 
     @override
-    def note_checked(self, snapshot: str) -> None:
-        self.checked_snapshot = snapshot
-        self._write_note(CHECKED, snapshot)
+    def note_checked(self, fingerprints: Mapping[str, str]) -> None:
+        self.checked_files = fingerprints
+        self._write_note(CHECKED, msgspec.json.encode((inode_of(self._directory), fingerprints)))
 
-    def _write_note(self, name: str, text: str) -> None:
+    def _write_note(self, name: str, content: bytes) -> None:
         directory = Folder(self._directory)
         directory.may_create = False
         with suppress(OSError):  # a full disk must not stop the upload, and the next run tries again
-            directory.write(name, os.fsencode(text))
+            directory.write(name, content)
 
     @override
     def note_attempt(self, index: int | None) -> None:

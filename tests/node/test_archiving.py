@@ -24,6 +24,7 @@ from replidict.node.lifecycle import node_runner, opening
 from replidict.node.upload_origin import CHECKED
 from replidict.runtime.threads import clock
 from replidict.storage.archive import own_part, upload
+from replidict.storage.archive.parts import part_named
 from replidict.storage.archive.places import Folder
 from replidict.storage.archive.upload import Uploader
 from replidict.storage.archive.upload_checks import UploadChecker
@@ -565,6 +566,50 @@ def test_a_former_leader_does_not_take_a_check_of_its_folder_for_a_recovery(prob
     uploader = Mock(expected=1, check_at=-1.0)
     job = Archiving._next_job(Mock(_uploader=uploader, _problem=problem), Mock(may_upload=False))
     assert (job is uploader.check_folder) == is_checked
+
+
+@pytest.fixture
+def segments_read(monkeypatch):
+    """The names of the segments that are read from an archive's folder."""
+    names = []
+    read = Folder.read
+
+    def counting_read(self, name):
+        if part_named(str(self)):
+            names.append(name)
+        return read(self, name)
+
+    monkeypatch.setattr(Folder, "read", counting_read)
+    return names
+
+
+def run_briefly(directory, archive):
+    with ReplicatedDict(directory, archive=archive) as d:
+        d.increment("n")
+
+
+def test_short_runs_read_each_upload_once(tmp_path, archive, segments_read):
+    """The run that has uploaded a segment reads it back, and later runs rely on that."""
+    for _ in range(3):
+        run_briefly(tmp_path / "d", archive)
+    assert sorted(segments_read) == sorted(path.name for path in archive.glob("*/*.log"))
+
+
+@pytest.mark.parametrize("change", ["copied directory", "copied archive", "garbled note"])
+def test_a_node_relies_only_on_its_own_checks_of_the_same_archive(tmp_path, archive, segments_read, change):
+    """Otherwise it reads the earlier uploads again, even if they have kept their names, sizes and times."""
+    directory = tmp_path / "d"
+    run_briefly(directory, archive)
+    uploads = set(segments_read)
+    segments_read.clear()
+    if change == "copied directory":
+        directory = shutil.copytree(directory, tmp_path / "copy")
+    elif change == "copied archive":
+        archive = shutil.copytree(archive, tmp_path / "copy")
+    else:
+        (directory / CHECKED).write_bytes(b"\xff")
+    run_briefly(directory, archive)
+    assert uploads and uploads <= set(segments_read)
 
 
 def test_a_short_run_uploads_its_last_write_before_it_checks_a_snapshot(tmp_path, monkeypatch):

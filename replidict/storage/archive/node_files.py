@@ -4,7 +4,7 @@
 newest entries are only in the node's Raft log. `ID` is the node's first id, so that the history of an earlier node in
 the same directory is never continued. The file `archive-location` says where the node uploads to,
 `archive-links` where the symbolic links in that path lead, `archive-seen` in which folder the node has seen data, and
-`archive-checked` which of the archive's snapshots it has last found intact.
+`archive-checked` which of the archive's files it has found intact.
 """
 
 import mmap

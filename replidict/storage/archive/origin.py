@@ -1,5 +1,6 @@
 """`UploadOrigin`: what the uploader needs from a node."""
 
+from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -27,14 +28,14 @@ class UploadOrigin(Protocol):
     """What the last run of this node had passed to `note_attempt` when it ended."""
     seen_folder: str | None
     """What this node has last passed to `note_seen`, in this run or an earlier one."""
-    checked_snapshot: str | None
+    checked_files: Mapping[str, str]
     """What this node has last passed to `note_checked`, in this run or an earlier one."""
 
     def note_seen(self, folder: str) -> None:
         """Remember that the archive in this folder has had data."""
 
-    def note_checked(self, snapshot: str) -> None:
-        """Remember that the snapshot with this location and size was intact."""
+    def note_checked(self, fingerprints: Mapping[str, str]) -> None:
+        """Remember, by name, which of the archive's files were intact, and what their fingerprints were."""
 
     def note_attempt(self, index: int | None) -> None:
         """Tell the next run at which index this one's first segment begins, or None once that is uploaded."""

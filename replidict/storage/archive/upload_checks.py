@@ -4,12 +4,17 @@ Rules:
 
 1. Each upload is read back, and counts only then. If it comes back damaged, it has failed. A process may end between
    the two, so the segments that other processes have uploaded are read once, the latest first. So is the newest
-   snapshot. The node remembers that one across restarts, so that short runs don't each download it.
+   snapshot.
 2. A file whose size has changed is read again. A damaged file counts as missing, and is deleted once the latest state
    can be restored again.
+3. The node remembers across restarts which files were intact, so that short runs don't each download them. It keeps a
+   *fingerprint* of each file's location, size and modification time, and reads the file again if that has changed.
+4. A lost segment may be uploaded again under the same name. So segments are not remembered if the storage tells no
+   modification times. The name of a snapshot includes its time.
 """
 
 import hashlib
+from contextlib import suppress
 
 from replidict.errors import StorageError
 from replidict.runtime.logging_thread import Logger
@@ -33,6 +38,8 @@ class UploadChecker:
         self._own = own
         self._origin = origin
         self._intact_sizes: dict[str, int] = {}  # of the files that this uploader has written or read
+        self._fingerprints = dict(origin.checked_files)  # by name, of the files that were intact in any run
+        self._has_file_times = True  # False once the storage has not told a file's modification time
         self.unverified: set[str] = set()  # the uploads that have begun, but have not been read back
         self.damaged: set[str] = set()
 
@@ -84,37 +91,58 @@ class UploadChecker:
     def note_checked(self, name: str, is_whole: bool) -> None:
         """Record the outcome of reading a file."""
         self.unverified.discard(name)
+        self._fingerprints.pop(name, None)  # `remember` takes a new one
         if is_whole:
             self._intact_sizes[name] = self._own.sizes[name]
             self.damaged.discard(name)
         else:
             self.damaged.add(name)
 
-    def check_inherited_segments(self, part: ArchivePlace) -> bool:
-        """Read the latest segments that other processes have uploaded, and return whether those are intact. If not, the
-        caller must list the archive again, so that the damaged files are left out."""
+    def check_inherited_segments(self, part: ArchivePlace) -> None:
+        """Read the latest segments that other processes have uploaded, unless an earlier run has checked them."""
         unread = [file for file in since_snapshot(self._own.files) if file.name not in self._intact_sizes]
         for file in unread[-CHECK_AT_ONCE:]:
-            self._check_segment(part, file)
-        return not any(file.name in self.damaged for file in unread)
+            if self.needs_check(part, file):
+                self._check_segment(part, file)
 
-    def check_newest_snapshot(self, part: ArchivePlace, may_download: bool) -> bool | None:
-        """Return whether the newest snapshot, if any, is intact, or None if only a download could tell and that is not
-        allowed. It is downloaded only if this node has not found it intact before."""
-        if not self._own.files.snapshots:
-            return True
-        file = self._own.files.snapshots[-1]
-        location_and_size = f"{part}/{file.name} {self._own.sizes[file.name]}"
-        if location_and_size == self._origin.checked_snapshot:
-            return True
-        if file.name not in self._intact_sizes:
-            if not may_download:
-                return None
-            self.check_snapshot(part, file)
-        if file.name in self.damaged:
+    def needs_check(self, part: ArchivePlace, file: SegmentFile | SnapshotFile) -> bool:
+        """Whether a file must be downloaded to know that it is intact. If an earlier run has found it intact, and it
+        has not changed since, it counts as checked from now on."""
+        if file.name in self._intact_sizes:
             return False
-        self._origin.note_checked(location_and_size)
-        return True
+        remembered = self._fingerprints.get(file.name)
+        if remembered is None or remembered != self._fingerprint(part, file):
+            return True
+        self._intact_sizes[file.name] = self._own.sizes[file.name]
+        return False
+
+    def remember(self, part: ArchivePlace) -> None:
+        """Tell the next run which files are intact, among those that the latest state needs."""
+        needed: list[SnapshotFile | SegmentFile] = [*self._own.files.snapshots[-1:], *since_snapshot(self._own.files)]
+        fingerprints = {}
+        for file in needed:
+            fingerprint = self._fingerprints.get(file.name)
+            if fingerprint is None and file.name in self._intact_sizes and file.name not in self.damaged:
+                fingerprint = self._fingerprint(part, file)
+            if fingerprint is not None:
+                fingerprints[file.name] = fingerprint
+        self._fingerprints = dict(fingerprints)
+        if fingerprints != self._origin.checked_files:
+            self._origin.note_checked(fingerprints)
+
+    def _fingerprint(self, part: ArchivePlace, file: SegmentFile | SnapshotFile) -> str | None:
+        """Return a hash that changes if the file is replaced or moved, or None if that can't be noticed (rule 4)."""
+        written_at = None
+        with self._own.request():
+            folder = part.real_folder() or str(part)
+            if self._has_file_times:
+                with suppress(OSError):  # some SFTP accounts may not examine files
+                    written_at = part.written_at(file.name)
+        self._has_file_times = written_at is not None
+        if written_at is None and isinstance(file, SegmentFile):
+            return None
+        identity = ascii((folder, self._own.sizes[file.name], written_at))
+        return hashlib.sha256(identity.encode()).hexdigest()[:16]
 
     def remove_damaged(self, part: ArchivePlace, name: str) -> None:
         """Delete a damaged file, with a warning."""

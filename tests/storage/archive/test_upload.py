@@ -97,7 +97,7 @@ class Node:
 
     restore_advice = "replidict restore memory"
     seen_folder = None
-    checked_snapshot = None
+    checked_files = frozendict()
 
     def __init__(self, identity="a" * 32, cluster_id="1" * 32, log=(), revision=0):
         self.identity = identity
@@ -117,8 +117,8 @@ class Node:
     def note_seen(self, folder):
         self.seen_folder = folder
 
-    def note_checked(self, snapshot):
-        self.checked_snapshot = snapshot
+    def note_checked(self, fingerprints):
+        self.checked_files = fingerprints
 
     def temporary_file(self, size):
         return None
@@ -768,6 +768,33 @@ def test_a_snapshot_that_was_never_read_back_is_checked_by_the_next_run(archive,
     uploader.tidy()
     assert [data for name, data in archive.files.items() if name.endswith(".db")] == [SNAPSHOT]
     assert uploader.reached == restorable(archive, node)[-1] == 2
+
+
+@pytest.mark.parametrize("file_times", ["kept", "not kept", "refused"])
+@pytest.mark.parametrize("mishap", ["lost", "cut short", "overwritten"])
+def test_a_segment_that_an_earlier_run_has_checked_is_still_replaced(archive, node, monkeypatch, mishap, file_times):
+    """An overwritten one has its old size, as when another member uploads it again, and stops before reading it."""
+    if file_times == "kept":
+        archive.shared.now = lambda: node.time
+    elif file_times == "refused":
+        monkeypatch.setattr(Memory, "written_at", deny)
+
+    def run():
+        uploader = node.uploader(archive)
+        uploader.upload(node.write())
+        uploader.tidy()
+
+    run()
+    [(name, content)] = archive.files.items()
+    run()
+    if mishap == "lost":
+        archive.remove(name)
+    elif mishap == "cut short":
+        archive.files[name] = content[:-1]
+    else:
+        archive.write(name, with_a_hole(content))
+    run()
+    assert restorable(archive, node)[-1] == 3
 
 
 def test_each_member_reads_the_newest_snapshot_once(archive, node):
