@@ -152,6 +152,22 @@ def test_idle_nodes_sleep(net: Net) -> None:
     assert all(len(host.events) == 2 for host in hosts)  # no connection was lost
 
 
+def test_one_check_serves_a_busy_and_an_idle_connection(net: Net) -> None:
+    """A follower answers its leader's heartbeats, and only pings the other follower. It wakes twice a second for that,
+    and not once more for each connection."""
+    follower, leader, _ = hosts = net.mesh(3, "secret")
+    checks = set()
+    for moment in range(2000):
+        net.now += 0.01
+        if moment % 10 == 0:
+            assert follower.wire.post(leader.address, TimeoutNow(1))
+        for host in hosts:
+            host.poller.poll(0)
+            host.wire.tick(net.now)
+        checks.add(follower.wire.due)
+    assert len(checks) <= 55  # in 20 s, at least 0.4 s apart
+
+
 @pytest.mark.slow
 def test_dropped_nodes_stay_out(net: Net, caplog: pytest.LogCaptureFixture) -> None:
     """A node that was dropped gets no connection, whichever side tries, until it is added again."""
