@@ -266,6 +266,18 @@ def test_starvation_leaves_it_alone(tmp_path, monkeypatch, changes, own, option)
     assert changes == [own]  # only the test's own call
 
 
+def test_the_threads_of_an_idle_process_are_examined_once(monkeypatch):
+    """That takes a system call for each thread, so it is repeated only after the process has computed."""
+    examined = []
+    cpu_time = 1e9
+    monkeypatch.setattr(gil_monitor, "_cpu_times", (0.0, {}))
+    monkeypatch.setattr(gil_monitor, "process_time", lambda: cpu_time)
+    monkeypatch.setattr(gil_monitor, "thread_times", lambda: examined.append(cpu_time) or {})
+    for cpu_time in (1e9, 1e9 + 0.001, 1e9 + 1):  # noqa: B007 -- the patched clock reads it
+        gil_monitor._recent_cpu_times()
+    assert set(examined) == {1e9, 1e9 + 1}
+
+
 def test_threads_are_not_examined_if_no_node_may_change_the_interval(monkeypatch):
     """That is so under gevent, which may have thousands of threads, and under eventlet, whose threads lack an id."""
     monkeypatch.setattr(gil_monitor, "thread_times", lambda: pytest.fail("the threads were examined"))
