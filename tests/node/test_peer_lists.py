@@ -298,7 +298,7 @@ def test_a_member_does_not_pause_for_long_until_an_added_node_has_joined(start: 
     old, added, other = free_addresses(3)
     with start(old) as member:
         member.add_peer(added)
-    monkeypatch.setattr(discovery, "BACKOFF", (0.1, 3600.0))
+    monkeypatch.setattr(discovery, "LONG_PAUSE", 3600.0)
     rounds = []
     monkeypatch.setattr(discovery.Discovery, "_keep_place", lambda self: rounds.append(self))
     start(old, peers=[added])
