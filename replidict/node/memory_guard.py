@@ -71,7 +71,8 @@ class MemoryGuard:
         self._measure = measure
         self._margin = min(memory * MARGIN_SHARE, LARGEST_MARGIN)
         self._refuse_below = self._margin
-        self._measure_at = -inf
+        self.measure_at = -inf
+        """When the free memory is measured next."""
         self._release_at = -inf
         self._peak_dict_bytes = 0  # the largest size of the dict since its shrinking last lifted a refusal
         self.is_short = False
@@ -85,15 +86,15 @@ class MemoryGuard:
         """Measure the free memory if that is due. Then decide whether the caches must shrink (`is_short`), and whether
         values are refused."""
         self._peak_dict_bytes = max(self._peak_dict_bytes, dict_bytes)
-        if now < self._measure_at:
+        if now < self.measure_at:
             return
         free = self._measure_free_bytes(now)
         shortest, longest = PAUSES
         if free is None:
-            self._measure_at = now + longest
+            self.measure_at = now + longest
             return
         # Measure again before the fastest possible growth could make memory short.
-        self._measure_at = now + min(max((free - 2 * self._margin) / FASTEST_GROWTH, shortest), longest)
+        self.measure_at = now + min(max((free - 2 * self._margin) / FASTEST_GROWTH, shortest), longest)
         # Memory is short below two margins, and stays so up to three, so that the state doesn't flap.
         if free > 3 * self._margin:
             self.is_short = False

@@ -15,6 +15,7 @@ Rules:
 """
 
 from dataclasses import replace
+from math import inf
 
 from replidict.fsm import commands as cmd
 from replidict.fsm.size.limit import SizeLimit
@@ -104,6 +105,12 @@ class LimitKeeper:
         machine = self._machine
         logged = None if machine.size_limit is None else machine.size_limit.members.get(state.address)
         return state.options.max_dict_bytes != logged
+
+    def next_deadline(self) -> float:
+        """Return when to measure the free memory, at the latest. An idle node does that once per heartbeat at most."""
+        if self._memory is None:
+            return inf
+        return max(self._guard.measure_at, self._engine.clock() + self._engine.state.options.heartbeat)
 
     def step(self) -> None:
         """Propose the limits if they have changed, and warn if the dict is full or nearly so."""

@@ -264,6 +264,8 @@ class ReadIndex:
         if 0 < message.echo <= self._state.clock() and round_began > self._fresh_time:
             self._fresh_index = message.commit_index
             self._fresh_time = round_began
+        if not message.entries:  # the step after a heartbeat may be a short one that applies nothing
+            self.note_time()
 
     def note_time(self) -> None:
         """Update `lease_until` and `fresh_as_of`, which other threads read. `-inf` means that there is no lease, or
