@@ -9,11 +9,6 @@ digits, which is 2126 bits."""
 
 
 class _Brief(reprlib.Repr):
-    def __init__(self) -> None:
-        super().__init__()
-        self.maxstring = 60
-        self.maxother = 60
-
     @override
     def repr_int(self, x: int, level: int) -> str:
         if x.bit_length() > MAX_INT_BITS:
@@ -33,7 +28,7 @@ class _Brief(reprlib.Repr):
 
 def brief(value: Any) -> str:
     """Return the shortened `repr` of a value for a message. Never raises."""
-    return _Brief().repr(value)
+    return _Brief(maxstring=60, maxother=60).repr(value)
 
 
 def noun_for(count: int, noun: str, plural: str = "") -> str:
@@ -52,6 +47,11 @@ def age(seconds: float) -> str:
         if seconds >= 2 * factor:
             return f"{seconds / factor:.0f} {unit}"
     return counted(round(max(seconds, 0)), "second")
+
+
+def shortened(text: str, length: int = 60) -> str:
+    """Truncate `text` to at most `length` characters. If anything was cut off, the result ends in "..."."""
+    return text if len(text) <= length else text[: length - 3] + "..."
 
 
 def printable(text: str, most: int = 300) -> str:

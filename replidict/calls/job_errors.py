@@ -6,6 +6,7 @@ from itertools import islice
 from replidict.errors import ReplidictError
 from replidict.fsm.queues import ERROR_MAX
 from replidict.signals import reraise_signal
+from replidict.text import shortened
 
 SHOWN_MAX = 8
 """How many exceptions a text names."""
@@ -81,5 +82,5 @@ def _describe(error: BaseException) -> str:
 
 
 def _cut(text: str, length: int) -> str:
-    text = text[: length + 1].encode(errors="backslashreplace").decode()
-    return text if len(text) <= length else text[: length - 3] + "..."
+    without_surrogates = text[: length + 1].encode(errors="backslashreplace").decode()
+    return shortened(without_surrogates, length)

@@ -8,13 +8,7 @@ import click
 
 from replidict.addresses import named_among
 from replidict.cli.literals import shown, utf8
-from replidict.cli.options import (
-    as_json_option,
-    hint_without_leader,
-    unknown_if_interrupted,
-    with_client,
-    with_connector,
-)
+from replidict.cli.options import as_json_option, unknown_if_interrupted, with_client, with_connector
 from replidict.cli.output import (
     Failure,
     describe_content,
@@ -261,7 +255,9 @@ def transfer(client: Client, address: str | None, as_json: bool) -> None:
 def locks(client: Client, as_json: bool) -> None:
     """List the locks with their holders and waiters."""
     held_locks = client.request(msg.GetLocksRequest).locks
-    hint_without_leader(client, "this list may be out of date")
+    with suppress(ReplidictError):  # a hint must not keep anybody from the list
+        if client.request(msg.GetStatusRequest).status.leader is None:
+            click.echo("Hint: this node has no leader now, so this list may be out of date", err=True)
     if as_json:
         print_json({"locks": [dataclasses.asdict(lock) for lock in held_locks]})
         return

@@ -9,28 +9,27 @@ from replidict.api.queues import JobCounts
 from replidict.api.scheduling.records import decode_record, describe_schedule, records_of
 from replidict.cli.literals import hint_at_prefix, json_field, shown, utf8, value_cell
 from replidict.cli.options import NodeOptions, as_json_option, node_options, unknown_if_interrupted
-from replidict.cli.output import Failure, print_json, print_result, print_table, progress, shortened
+from replidict.cli.output import Failure, print_json, print_result, print_table, progress
 from replidict.client.rpc import Client
 from replidict.errors import EncodingError
 from replidict.fsm.queues import DIGITS, JobState
 from replidict.fsm.values.codec import LABEL, decode
 from replidict.messages import client_messages as msg
 from replidict.messages.peer_messages import NUMBER_MAX
-from replidict.text import brief, counted
+from replidict.text import brief, counted, shortened
 
 PREFIX_MAX = 1000
 """How many characters the prefix of a queue may have."""
 
 SHOWN = 10
 """How many queues a hint names."""
-NUMBER = click.IntRange(0, NUMBER_MAX)
 
 
 def _number_or_all(text: str) -> int | Literal["all"]:
     if text == "all":
         return "all"
     if not text.isdecimal() or int(text) > NUMBER_MAX:
-        raise ValueError(f"{brief(text)} is neither the number of a job nor 'all'")
+        raise click.BadParameter(f"{brief(text)} is neither the number of a job nor 'all'")
     return int(text)
 
 
@@ -41,7 +40,7 @@ def _number_or_all(text: str) -> int | Literal["all"]:
     help="Only waiting, delayed, running or failed jobs.",
 )  # fmt: skip
 @click.option("--retry", type=_number_or_all, metavar="NUMBER|all", help="Make this failed job, or all, wait again.")
-@click.option("--cancel", type=NUMBER, metavar="NUMBER", help="Remove this job.")
+@click.option("--cancel", type=click.IntRange(0, NUMBER_MAX), metavar="NUMBER", help="Remove this job.")
 @as_json_option
 @node_options
 def jobs(

@@ -5,12 +5,12 @@ from typing import Any
 
 import msgspec
 
-from replidict.cli.output import shortened, size
+from replidict.cli.output import size
 from replidict.errors import EncodingError
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import DEFAULT_CODEC, decode_key
 from replidict.fsm.values.printing import literal
-from replidict.text import noun_for
+from replidict.text import noun_for, shortened
 
 SHOWN = 3
 """At most this many writes are shown for each log entry, and at most this many keys for each write."""

@@ -5,7 +5,7 @@ import math
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NotRequired, TypedDict, override
@@ -16,8 +16,6 @@ from click.core import ParameterSource
 from replidict.addresses import is_loopback, member_of, split_address
 from replidict.cli.output import DENIED, Failure, about_credentials, as_unreachable, note_change, require_stdout
 from replidict.client.rpc import Client, first_current
-from replidict.errors import ReplidictError
-from replidict.messages import client_messages as msg
 from replidict.messages.client_messages import TIMEOUT_MAX
 from replidict.options import OPTION_TYPES, parse_duration, parse_size, warn_of_missing_unit
 from replidict.runtime.paths import expand_home
@@ -81,13 +79,6 @@ def words_without_values(command: click.Command, args: Sequence[str]) -> list[st
         if word in names_with_value:
             next(remaining, None)
     return words
-
-
-def hint_without_leader(client: Client, what: str) -> None:
-    """Print a hint on standard error if the node has no leader, because its copy may then be out of date."""
-    with suppress(ReplidictError):
-        if client.request(msg.GetStatusRequest).status.leader is None:
-            click.echo(f"Hint: this node has no leader now, so {what}", err=True)
 
 
 # -- security options -------------------------------------------------------------------------------------------------

@@ -8,14 +8,14 @@ import click
 from msgspec.structs import asdict
 
 from replidict.api.for_adapters.quotas import fullest_quotas
-from replidict.cli.literals import hint_at_prefix, shown, utf8
+from replidict.cli.literals import hint_at_prefix, shown, shown_prefix, utf8
 from replidict.cli.options import NodeOptions, as_json_option, node_options, with_connector
-from replidict.cli.output import NO_ANSWER, Failure, print_json, print_table, shortened, size
+from replidict.cli.output import NO_ANSWER, Failure, print_json, print_table, size
 from replidict.client.rpc import Client, UnreachableError
 from replidict.errors import AccessDenied, ReplidictError
 from replidict.messages import client_messages as msg
 from replidict.status import ProgramInfo, Quota, Usage, busiest_first
-from replidict.text import counted, printable
+from replidict.text import counted, printable, shortened
 
 ROWS_MAX = 40
 """How many prefixes the table has. With more, the largest would scroll off the screen."""
@@ -61,7 +61,7 @@ def _print_usage(prefix: str, groups: Sequence[Usage], quotas: list[Quota]) -> N
 
 
 def _prefix_cell(prefix: str) -> str:
-    return shortened(shown(prefix, as_literal=not prefix or " " in prefix), 80)
+    return shortened(shown_prefix(prefix), 80)
 
 
 def _quota_cell(quotas: list[Quota], prefix: str, is_whole: bool) -> str:

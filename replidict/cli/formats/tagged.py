@@ -23,10 +23,9 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
 
-from replidict.cli.output import shortened
 from replidict.fsm.values.codec import decode, encode
 from replidict.fsm.values.strict_parsing import InvalidValue, unique_members
-from replidict.text import MAX_INT_BITS, is_utf8
+from replidict.text import MAX_INT_BITS, is_utf8, shortened
 
 
 def _from_iso(kind: type[dt.datetime] | type[dt.time], text: str) -> dt.datetime | dt.time:
