@@ -193,12 +193,13 @@ def _watch(orders: int, reports: int, wakeup_pipe: int, command_pid: int, deadli
                 return
 
 
-def main(orders: int, reports: int) -> None:
-    """Run the watchdog: start the command, report what becomes of it, and finally kill all its processes. `orders` and
-    `reports` are the pipes from and to the parent.
+def run() -> None:
+    """Run the watchdog: start the command, report what becomes of it, and finally kill all its processes. Its own
+    arguments are the descriptors of the pipes from and to the parent.
 
     This process has inherited the descriptors, the signal mask and the ignored signals that the command must get.
     """
+    orders, reports = map(int, sys.argv[1:])
     # Block all signals but SIGCHLD, so that those meant for the command don't end the watchdog.
     original_mask = signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {signal.SIGCHLD})
     ignored = {number for number in (signal.SIGINT, signal.SIGCHLD) if signal.getsignal(number) == signal.SIG_IGN}
@@ -244,8 +245,3 @@ def main(orders: int, reports: int) -> None:
             kill_descendants()
         else:
             _kill_group(pid)
-
-
-def run() -> None:
-    """Run the watchdog with the pipes that the command line names."""
-    main(*map(int, sys.argv[1:]))

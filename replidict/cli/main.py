@@ -167,12 +167,12 @@ class _Commands(click.Group):
 
     @override
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        ctx.meta[__name__] = args.copy()
+        ctx.meta["replidict.words"] = args.copy()  # for `invoke`; click consumes `args`
         return super().parse_args(ctx, args)
 
     @override
     def invoke(self, ctx: click.Context) -> Any:
-        with _hiding_credentials_in(ctx.meta[__name__]), errors_as_messages():
+        with _hiding_credentials_in(ctx.meta["replidict.words"]), errors_as_messages():
             try:
                 return super().invoke(ctx)
             except click.NoSuchOption as error:

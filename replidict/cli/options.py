@@ -266,12 +266,12 @@ class NodeOptions:
         if later:
             load_engine()
 
-        def connect(to: str | None = None) -> Client:
-            if to is None:
+        def connect(address: str | None = None) -> Client:
+            if address is None:
                 return nodes.connect(self.timeout, quiet=quiet)
-            if to == str(nodes.path):
+            if address == str(nodes.path):  # a client of the local node has this as its address
                 return nodes.reconnect(self.timeout)
-            return _network_connector([to], self.timeout, self.protection)()
+            return _network_connector([address], self.timeout, self.protection)()
 
         return connect
 
@@ -358,16 +358,16 @@ def _is_directory(text: str) -> bool:
 def _network_connector(nodes: list[str], timeout: float, protection: Protection) -> Callable[..., Client]:
     """Like `NodeOptions.connector`, for addresses. Each warning of a node is printed only once."""
     exposed = [each for each in nodes if not is_loopback(split_address(each)[0])]
-    security = security_for((exposed or nodes)[0], **protection)
+    security = security_for((exposed or nodes)[0], **protection)  # any exposed address needs credentials
 
-    def connect(to: str | None = None) -> Client:
+    def connect(address: str | None = None) -> Client:
         nonlocal security
-        if to is not None and security.tls is not None:
+        if address is not None and security.tls is not None:
             # Reload the certificates: they may have been replaced during a long `watch`. Don't use
             # `read_certificates`, which requires a node name that a client certificate may lack.
             security = replace(security)
         with about_credentials():
-            return first_current(nodes if to is None else [to], security, timeout)
+            return first_current(nodes if address is None else [address], security, timeout)
 
     return connect
 

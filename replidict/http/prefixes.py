@@ -60,22 +60,26 @@ def prefix_rows(usages: Iterable[Usage], quotas: Iterable[Quota], sees: Callable
     of keys and the first `SHOWN_MAX` quotas that the caller may see."""
     groups = {each.prefix: each for each in usages if sees(each.prefix)}
     quota_by_prefix = {each.prefix: each for each in quotas if sees(each.prefix)}
-    pairs: list[tuple[Usage | None, Quota | None]] = []
-    shown_prefixes = list(groups)[:SHOWN_MAX] + list(quota_by_prefix)[:SHOWN_MAX]
-    for prefix in dict.fromkeys(shown_prefixes):
+    shown_groups = list(groups)[:SHOWN_MAX]
+    shown_quotas = list(quota_by_prefix)[:SHOWN_MAX]
+    rows = []
+    for prefix in dict.fromkeys(shown_groups + shown_quotas):
         group = groups.get(prefix)
         quota = quota_by_prefix.get(prefix)
-        # The group "" has the keys without a slash, but the quota "" is for all keys.
-        pairs += [(group, quota)] if prefix else [(group, None), (None, quota)]
-    rows = []
-    for group, quota in pairs:
-        if group_or_quota := group or quota:
-            rows.append(
-                {
-                    "prefix": group_or_quota.prefix,
-                    "keys": group and group.keys,
-                    "used_bytes": group_or_quota.used_bytes,
-                    "quota": quota and asdict(quota),
-                }
-            )
+        if prefix == "" and group and quota:  # the group has the keys without a slash, but the quota is for all keys
+            rows += [_row(group, None), _row(None, quota)]
+        else:
+            rows.append(_row(group, quota))
     return sorted(rows, key=itemgetter("used_bytes"), reverse=True)
+
+
+def _row(group: Usage | None, quota: Quota | None) -> dict[str, Any]:
+    """Return the row of a group of keys, of a quota, or of both. The size is the group's, if there is one."""
+    measured = group or quota
+    assert measured is not None
+    return {
+        "prefix": measured.prefix,
+        "keys": group and group.keys,
+        "used_bytes": measured.used_bytes,
+        "quota": quota and asdict(quota),
+    }

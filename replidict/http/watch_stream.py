@@ -145,33 +145,23 @@ def _revision_of(text: str | None) -> int | None:
 
 
 def _change_as_json(change: Change[str, bytes], decode: Callable[[object, bytes], Any], untrusted: bool) -> str:
+    """Return the data of an event. A value that can't be shown is null, and the member `unshown` says why."""
     events = []
     for event in change.events:
         fields: dict[str, object] = {"kind": event.kind, "key": event.key}
-        if event.kind == "set":
-            fields["value"] = _value_as_json(event.value, decode, untrusted, fields)
-        fields["previous"] = _value_as_json(event.previous, decode, untrusted, fields)
+        stored = {"value": event.value} if event.kind == "set" else {}
+        stored["previous"] = event.previous
+        for name, data in stored.items():
+            try:
+                value = None if data is None else decode(event.key, data)
+            except DecodingError as error:
+                if not untrusted:  # the error ends the stream, which a token's holder must not be able to cause
+                    raise
+                fields |= {"unshown": str(error), name: None}
+                continue
+            try:
+                fields[name] = Json(json_of(value, untrusted))
+            except TypeError, ValueError, RecursionError, NotImplementedError:
+                fields |= {"unshown": f"JSON can't represent this {type(value).__name__}", name: None}
         events.append(fields)
     return to_json({"revision": change.revision, "events": events})
-
-
-def _value_as_json(
-    data: bytes | None, decode: Callable[[object, bytes], Any], untrusted: bool, fields: dict[str, object]
-) -> Json:
-    """Decode a stored value, and return it as JSON for the event whose other members are `fields`.
-
-    If that is impossible, return null, and set `fields["unshown"]` to the reason. But a `DecodingError` is raised,
-    unless `untrusted` says that the holder of an access token may have stored or requested the value.
-    """
-    try:
-        value = None if data is None else decode(fields["key"], data)
-    except DecodingError as error:
-        if not untrusted:  # the error ends the stream, which a token's holder must not be able to cause
-            raise
-        fields["unshown"] = str(error)
-        return Json("null")
-    try:
-        return Json(json_of(value, untrusted))
-    except TypeError, ValueError, RecursionError, NotImplementedError:
-        fields["unshown"] = f"JSON can't represent this {type(value).__name__}"
-        return Json("null")

@@ -78,11 +78,11 @@ class Security:
     server: TlsContext | None = field(default=None, init=False, repr=False)
     client: TlsContext | None = field(default=None, init=False, repr=False)
     _expiry: _Expiry | None = field(default=None, init=False, repr=False)
-    _silent_until: float = field(default=-inf, init=False, repr=False)
-    _keys: dict[str, bytes] = field(default_factory=dict, init=False, repr=False)
-    _loaded_versions: FileVersions = field(default=None, init=False, repr=False)
-    _seen_versions: FileVersions = field(default=None, init=False, repr=False)
-    _last_error: str = field(default="", init=False, repr=False)
+    _next_expiry_warning: float = field(default=-inf, init=False, repr=False)
+    _keys: dict[str, bytes] = field(default_factory=dict, init=False, repr=False)  # by cluster id
+    _loaded_versions: FileVersions = field(default=None, init=False, repr=False)  # of the certificates in use
+    _seen_versions: FileVersions = field(default=None, init=False, repr=False)  # at the last `read_if_replaced`
+    _last_error: str = field(default="", init=False, repr=False)  # what that has raised for `_seen_versions`
     _files: TlsFiles | None = field(default=None, init=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -120,7 +120,7 @@ class Security:
         valid.
         """
         versions = None if self._files is None else file_versions(self._files.current())
-        if versions != self._seen_versions:
+        if versions != self._seen_versions:  # they may still be being copied
             self._seen_versions = versions
             self._last_error = ""
             return False
@@ -175,9 +175,9 @@ class Security:
     def warn_of_end(self, address: str, now: float) -> None:
         """Log a warning, once a day, if a certificate in this node's chain has expired or will expire within a week."""
         expiry = self._expiry
-        if expiry is None or now < self._silent_until or expiry.ends - time.time() > 7 * DAY:
+        if expiry is None or now < self._next_expiry_warning or expiry.ends - time.time() > 7 * DAY:
             return
-        self._silent_until = now + DAY
+        self._next_expiry_warning = now + DAY
         verb = "expires" if expiry.ends > time.time() else "expired"
         date = time.strftime("%Y-%m-%d %H:%M", time.gmtime(expiry.ends))
         logger.warning(
