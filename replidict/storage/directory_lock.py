@@ -162,9 +162,10 @@ class DirectoryLock:
         """Take the lock. In a handover, `handed_over` contains the `descriptors` received from the previous holder.
         Raises `BlockingIOError` if another process holds the lock, or another `OSError` if locking fails."""
         self._file = directory / NAME
+        # The directory comes first, except on Windows, and the lock file last.
         self._held = [open_closed_in_child(partial(_Locked, each)) for each in handed_over]
-        self._has_seen_rival = False
-        self._has_warned = False
+        self._has_seen_rival = False  # whether `check` has found a new lock file that another process holds
+        self._has_warned = False  # whether `check` has logged that it can't recreate the lock file
         _locks[self] = None
         if handed_over:
             return

@@ -63,8 +63,8 @@ class DiskSpace:
         """Whether even the ballast yields no space, so that the node must make do with the files that it has."""
         self._ballast_bytes = 0  # how large the ballast should be
         self._tail_bytes = 0  # how large the tail should be
-        self._is_writing = False
-        self._is_released = False
+        self._is_writing = False  # whether a `writing` block is open
+        self._is_released = False  # whether the ballast was given up; the outermost `writing` block takes it back
 
     def measure(self, needed: int, bytes_behind: int, give_way: Callable[[int], bool], *, log_reusable: bool) -> float:
         """Measure and return how many bytes of values can still be stored, or infinity if that is unknown. Also resize
@@ -117,8 +117,9 @@ class DiskSpace:
                 if self._is_released:
                     self.hold_ballast()
 
-    def look_again(self) -> None:
-        """Release the ballast if the disk has filled up since it was measured. Call this inside a `writing` block."""
+    def release_ballast_if_full(self) -> None:
+        """Release the ballast if the disk has filled up since it was measured, and update `is_exhausted`. Call this
+        inside a `writing` block, which takes the ballast back."""
         if self._file is not None:
             with _skipped_if_inaccessible():
                 directory = self._file.parent
@@ -164,7 +165,7 @@ class DiskSpace:
             release_ballast(self._file.parent)
 
     def _adjust_ballast(self, file: Path, pending_bytes: int) -> None:
-        """Resize the ballast, and find out whether writes need it."""
+        """Resize the ballast to fit the database and `pending_bytes`, and update `nearly_full` and `is_exhausted`."""
         free, reserve = reserve_of(file.parent)
         database_bytes = self._db.execute(
             "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"

@@ -45,7 +45,7 @@ from replidict.fsm.values.equality import canonical_key
 from replidict.runtime.gil import throttled_interval
 from replidict.runtime.logging_thread import Logger
 from replidict.storage import schema
-from replidict.storage.damage import damage_advice, is_unreadable
+from replidict.storage.damage import damage_advice, is_unreadable, sqlite_code
 from replidict.storage.directory import leave_note
 from replidict.storage.disk_space import Forecast
 from replidict.storage.log import log_rows
@@ -112,13 +112,14 @@ class Scrubber:
         self._piece_bytes = 0
         self._piece_deadline = 0.0
         self._pass_began = clock()
-        self._wal_due = self._pass_began
+        self._wal_due = self._pass_began  # passes that begin earlier than this skip the write-ahead log
         self._due = self._pass_began + PASS_INTERVAL if rate else inf
         self._begin_check(0)
         if rate:
             store.table.on_moved = self._adjust_row_count
 
     def _begin_check(self, index: int) -> None:
+        """Go to the beginning of the check with this index in `_checks`."""
         self._check_index = index
         self._last_row: Any = None  # the primary key of the last row that was read from this table
         self._file_steps: Iterator[None] | None = None
@@ -157,7 +158,7 @@ class Scrubber:
             try:
                 has_ended = self._read_piece()
             except (sqlite3.OperationalError, MemoryError) as error:
-                if isinstance(error, sqlite3.Error) and error.sqlite_errorcode & 0xFF not in _LATER:
+                if isinstance(error, sqlite3.Error) and sqlite_code(error) not in _LATER:
                     raise
                 has_ended = False  # the failure is temporary, so the next step tries again
         self.bytes += self._piece_bytes
@@ -412,7 +413,7 @@ class Shrinker:
 
     def next_deadline(self) -> float:
         """Return the time at which the next step is due, on the node's clock."""
-        due = self._clock() if self._store.table.leftover and not self._deleting else self._due
+        due = self._clock() if self._has_new_leftover() else self._due
         return min(due, self._merge_at) if self._store.journal.merge_due else due
 
     def step(self) -> None:
@@ -422,17 +423,20 @@ class Shrinker:
             had_room = self._store.merge_journal(journal.MERGE_ROWS)
             self._merge_at = now + ((self._clock() - now) / MERGE_SHARE if had_room else SHRINK_EVERY)
 
+    def _has_new_leftover(self) -> bool:
+        """Whether there are leftover rows whose deletion has not begun yet. Its first step is due at once."""
+        return bool(self._store.table.leftover) and not self._deleting
+
     def _shrink(self) -> None:
         """If a step is due, do a short piece of work, and schedule the next step. Rows that a mass deletion has left
         over are deleted first. Then surplus free pages are removed from the file."""
         now = self._clock()
-        # Wait until the step is due, unless there are leftover rows whose deletion has not begun yet.
-        if now < self._due and (self._deleting or not self._store.table.leftover):
+        if now < self._due and not self._has_new_leftover():
             return
         store = self._store
         is_idle = store.file.commits == self._commits
         if now >= self._check_at:
-            self._check(now, is_idle)
+            self._plan_shrinking(now, is_idle)
         if self._surplus_pages <= 0:
             self._overdue_at = now + OVERDUE_AFTER
         self._deleting = bool(store.table.leftover)
@@ -466,7 +470,7 @@ class Shrinker:
             return IDLE
         return OVERDUE if now > self._overdue_at else BESIDE_WRITES
 
-    def _check(self, now: float, is_idle: bool) -> None:
+    def _plan_shrinking(self, now: float, is_idle: bool) -> None:
         """Measure the free space, warn if the disk is filling up, and decide how many pages to remove."""
         store = self._store
         # An idle node first writes its buffered changes, if that frees pages or lets it store the state's digest.

@@ -84,8 +84,8 @@ def ends_at(log: Iterable[Stamped], seconds: float, now: float, last: int) -> li
     plausible = [at for at, entry in enumerate(entries) if not is_impossible(entry.stamp.time, now)]
     # A cut is the position of the first stamp after the time. If a clock was set back, it was either behind afterwards
     # or ahead before. The log can't tell which, so try both.
-    cuts = _cuts(entries, _if_behind(entries, plausible), seconds, now)
-    cuts |= _cuts(entries, _if_ahead(entries, plausible), seconds, now)
+    cuts = _cuts(entries, _trusted_if_behind(entries, plausible), seconds, now)
+    cuts |= _cuts(entries, _trusted_if_ahead(entries, plausible), seconds, now)
     cut_by_stamps = next((at for at, entry in enumerate(entries) if entry.stamp.time > seconds), len(entries))
     if cuts == {cut_by_stamps}:
         return []
@@ -94,25 +94,25 @@ def ends_at(log: Iterable[Stamped], seconds: float, now: float, last: int) -> li
 
 def _with_unadjusted(log: Iterable[Stamped]) -> Iterator[Stamped]:
     """Yield the stamps. The first one after the clock was set back has a time by each setting, and comes twice."""
-    for mark in log:
-        if mark.stamp.unadjusted:
-            yield mark._replace(stamp=mark.stamp._replace(time=mark.stamp.unadjusted))
-        yield mark
+    for entry in log:
+        if entry.stamp.unadjusted:
+            yield entry._replace(stamp=entry.stamp._replace(time=entry.stamp.unadjusted))
+        yield entry
 
 
-def _if_behind(marks: list[Stamped], plausible: list[int]) -> set[int]:
+def _trusted_if_behind(stamps: list[Stamped], plausible: list[int]) -> set[int]:
     """Return the positions of the stamps to trust if each clock was right until it was set back."""
     trusted = set()
     latest = -inf
     for at in plausible:
-        latest = max(latest, marks[at].stamp.time)
-        if marks[at].stamp.time > latest - SKEW:
+        latest = max(latest, stamps[at].stamp.time)
+        if stamps[at].stamp.time > latest - SKEW:
             trusted.add(at)
     return trusted
 
 
-def _if_ahead(marks: list[Stamped], plausible: list[int]) -> set[int]:
-    """Return the positions in `marks` of the time stamps to trust, assuming that a clock that was set back had been
+def _trusted_if_ahead(stamps: list[Stamped], plausible: list[int]) -> set[int]:
+    """Return the positions in `stamps` of the time stamps to trust, assuming that a clock that was set back had been
     ahead before. A stamp is then wrong if it shows a later time than one that follows it in the log.
 
     Only the positions in `plausible` are considered.
@@ -121,7 +121,7 @@ def _if_ahead(marks: list[Stamped], plausible: list[int]) -> set[int]:
     earliest_following = inf
     next_trusted: Stamped | None = None
     for position in reversed(plausible):
-        entry = marks[position]
+        entry = stamps[position]
         earliest_following = min(earliest_following, entry.stamp.time)
         # Within a term, the cluster's clock shows when the entry was really appended.
         if next_trusted is not None and next_trusted.term == entry.term:
@@ -134,25 +134,25 @@ def _if_ahead(marks: list[Stamped], plausible: list[int]) -> set[int]:
     return trusted
 
 
-def _cuts(marks: list[Stamped], trusted: set[int], seconds: float, now: float) -> set[int]:
+def _cuts(stamps: list[Stamped], trusted: set[int], seconds: float, now: float) -> set[int]:
     """Return the position of the first stamp that may be later than a time, and that of the first one that is."""
-    bounds = list(_bounds(marks, trusted, now))
-    first_possible = next((at for at, (_, latest) in enumerate(bounds) if latest > seconds), len(marks))
-    first_certain = next((at for at, (earliest, _) in enumerate(bounds) if earliest > seconds), len(marks))
+    bounds = list(_bounds(stamps, trusted, now))
+    first_possible = next((at for at, (_, latest) in enumerate(bounds) if latest > seconds), len(stamps))
+    first_certain = next((at for at, (earliest, _) in enumerate(bounds) if earliest > seconds), len(stamps))
     return {first_possible, first_certain}
 
 
-def _bounds(marks: list[Stamped], trusted: set[int], now: float) -> Iterator[tuple[float, float]]:
-    """Yield the earliest and the latest true time of each stamped log entry in `marks`. `trusted` has the positions of
+def _bounds(stamps: list[Stamped], trusted: set[int], now: float) -> Iterator[tuple[float, float]]:
+    """Yield the earliest and the latest true time of each stamped log entry in `stamps`. `trusted` has the positions of
     those whose wall clock was right.
 
     Any other entry is dated from the trusted ones before and after it, by how far the cluster's clock has advanced in
     between. That is exact within a term. Between terms, that clock may have stood still, so it gives only bounds.
     """
-    trusted_entries = (marks[position] for position in sorted(trusted))
+    trusted_entries = (stamps[position] for position in sorted(trusted))
     trusted_before: Stamped | None = None
     trusted_after = next(trusted_entries, None)
-    for position, entry in enumerate(marks):
+    for position, entry in enumerate(stamps):
         if position in trusted:
             trusted_before = entry
             trusted_after = next(trusted_entries, None)
@@ -171,12 +171,12 @@ def _bounds(marks: list[Stamped], trusted: set[int], now: float) -> Iterator[tup
         yield min(earliest, latest), latest
 
 
-def _end_before(marks: list[Stamped], cut: int, seconds: float, last: int) -> int:
+def _end_before(stamps: list[Stamped], cut: int, seconds: float, last: int) -> int:
     """Return the index before the stamp at the position `cut`. The writes of the previous stamp are left out as well
     if they were made in the same second as the time, and may be later."""
-    following = marks[cut] if cut < len(marks) else None
-    is_same_second = cut > 0 and floor(marks[cut - 1].stamp.time) == floor(seconds)
+    following = stamps[cut] if cut < len(stamps) else None
+    is_same_second = cut > 0 and floor(stamps[cut - 1].stamp.time) == floor(seconds)
     last_write_is_in_time = following is not None and 0 < following.stamp.previous <= seconds
     if is_same_second and not last_write_is_in_time:
-        return marks[cut - 1].entry - 1
+        return stamps[cut - 1].entry - 1
     return last if following is None else following.entry - 1

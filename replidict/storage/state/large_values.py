@@ -72,7 +72,7 @@ class LargeValues:
         self.referring: dict[int, int] = {}
         """Maps the positions of state table rows to the ids of the large values that these rows refer to."""
         self.released: list[int] = []
-        """The ids of values that nothing refers to any more. The caller of `follow` must delete them."""
+        """The ids of values that nothing refers to any more. The caller of `update_references` must delete them."""
         if file_format.has_large:
             self.referring.update(connection.execute("SELECT position, id FROM large_state"))
             self._load_waiting(applied)
@@ -158,7 +158,7 @@ class LargeValues:
         again when the state table is updated."""
         return sum(len(row.value) for row in changes.rows if row.value is not None and len(row.value) > LARGE_BYTES)
 
-    def follow(self, changes: Changes, changed: Iterable[int], rows: list[StateRow]) -> list[StateRow]:
+    def update_references(self, changes: Changes, changed: Iterable[int], rows: list[StateRow]) -> list[StateRow]:
         """Update `large_value` and `large_state`, just before the caller updates the state table. `changed` contains
         the positions of all state rows to be written or deleted, and `rows` contains the rows to be written. Returns
         `rows`, with the values that are already in `large_value` left empty."""
