@@ -333,6 +333,7 @@ def test_an_edit_may_store_a_changed_copy(d, store):
     ("body", "result"),
     [
         pytest.param(lambda t, keys: [*t.get_many(["b/absent", *keys]).values()], [*range(10)], id="get_many"),
+        pytest.param(lambda t, keys: t.delete_many(["b/absent", *keys]), 10, id="delete_many"),
         pytest.param(
             lambda t, keys: [t.pop(key) for key, _ in t.scan("b/", limit=10)], [*range(10)], id="scanned keys"
         ),
