@@ -52,7 +52,7 @@ from replidict.storage.store import Store
 from replidict.storage.write_ahead_log import wal_of
 from replidict.transport import loopback, unix
 from replidict.transport.framing import frame
-from replidict.transport.sockets import listening
+from replidict.transport.sockets import check_can_listen
 from replidict.transport.timeouts import Timeouts
 
 logger = Logger(__name__)
@@ -170,16 +170,14 @@ def create_if_empty(directory: Directory, settings: NodeSettings, join: Joiner |
 
 
 def _join_cluster(directory: Directory, address: str, listen: str | None, join: Joiner) -> InitialState:
-    for sock in listening(address, listen):  # fail before joining if this node can't listen on its address
-        sock.close()
+    check_can_listen(address, listen)  # fail before joining if this node can't listen on its address
     return join.join_cluster(directory.new_identity())
 
 
 def _resume_joining(directory: Directory, settings: NodeSettings) -> InitialState:
     """Continue an interrupted `join=` with `peers=` or `discover=`. The node may have been admitted, so it must not
     create a cluster."""
-    for sock in listening(settings.address, settings.listen):  # fail before the directory belongs to this address
-        sock.close()
+    check_can_listen(settings.address, settings.listen)  # fail before the directory belongs to this address
     return without_cluster(directory.new_identity(), Promises(joining="unknown"))
 
 
@@ -273,8 +271,7 @@ def _move(store: Store, path: Path, settings: NodeSettings, security: Security) 
             "`replidict recover --help`, or replace this node with a new one"
         )
         raise about_arguments(error, "discover")
-    for sock in listening(address, settings.listen):  # fail before the directory belongs to this address
-        sock.close()
+    check_can_listen(address, settings.listen)  # fail before the directory belongs to this address
     try:
         with Client(old, security=security, timeout=Timeouts.of(settings.options).handshake, any_name=True) as client:
             is_running = client.node_id == store.member.identity.node_id
