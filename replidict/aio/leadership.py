@@ -13,7 +13,7 @@ from typing import Self
 from replidict.aio.calls import ended
 from replidict.aio.waiting import Driver, TaskWaiter
 from replidict.api.leadership import BaseLeadership, WorkResult, failure_of
-from replidict.api.locks import Held, release
+from replidict.api.locks import Held, acquire, release
 from replidict.errors import ReplidictError
 from replidict.local_copy.locks import LockSpec
 from replidict.runtime.stop_signals import is_from_signal
@@ -88,7 +88,7 @@ class Leadership(BaseLeadership):
         """Wait for the lock, however long that takes. Returns None if it can't be requested."""
         try:
             await waiter.run(waiter.until_loaded(inf))
-            return await waiter.run(self._wait_for_lock(waiter))
+            return await waiter.run(acquire(waiter, self._core, self._spec, seconds=None))
         except ReplidictError as error:
             self._report_failed_request(error, logger)
             return None

@@ -81,10 +81,6 @@ class BaseLeadership(Unpicklable):
         """Whether this candidate is the leader. This is False as soon as another process may have the lock."""
         return is_held(self._held)
 
-    def _wait_for_lock(self, waiter: Waiter) -> Steps[Held | None]:
-        """Wait for the candidate's lock. Returns None if the candidate is stopped."""
-        return acquire(waiter, self._core, self._spec, seconds=None)
-
     def _back_off(self, result: WorkResult, began: float) -> float:
         """Return how many seconds to wait before asking for the lock again. `began` is when the work has begun."""
         ran_for = self._copy.clock() - began
@@ -183,7 +179,7 @@ class Leadership(BaseLeadership):
     def _acquire(self) -> Held | None:
         """Wait for the lock. Returns None if `stop` has ended the wait, or if the lock can't be requested."""
         try:
-            return self._waiter.run(self._wait_for_lock(self._waiter))
+            return self._waiter.run(acquire(self._waiter, self._core, self._spec, seconds=None))
         except ReplidictError as error:
             self._report_failed_request(error, logger)
             return None
