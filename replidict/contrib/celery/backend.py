@@ -19,7 +19,7 @@ from replidict import DictFull, ReplidictError
 from replidict.api.for_adapters.lookup import Lookup
 from replidict.api.for_adapters.writes import BlindWrite
 from replidict.contrib.celery.chords import Chord
-from replidict.contrib.celery.chunks import sending_callback
+from replidict.contrib.celery.chunks import is_sending_callback
 from replidict.contrib.celery.result_quota import quota_of
 from replidict.contrib.celery.room import check_room_for_result, expected_quotas, is_nearly_full
 from replidict.contrib.celery.site import ClusterUnavailable, Dict, MessageTooLarge, cluster_of, logger
@@ -45,6 +45,7 @@ NO_ROOM = "the dict is full: set task_ignore_result, lower result_expires, or ad
 
 _unsized: dict[str, bool] = {}  # the chords whose headers this process is sending
 _read_ahead: ContextVar[dict[str, Any]] = ContextVar("replidict.celery.read_ahead")
+"""The values that `_check_parents` has read with one request, by their keys. `get` returns each of them once."""
 
 
 class ReplidictBackend(KeyValueStoreBackend):
@@ -246,11 +247,8 @@ class ReplidictBackend(KeyValueStoreBackend):
             for each in _leaves(parent)
             if not each._cache
         ]
-        token = _read_ahead.set(dict(zip(keys, self.mget(keys), strict=True)))
-        try:
+        with _read_ahead.set(dict(zip(keys, self.mget(keys), strict=True))):
             check()
-        finally:
-            _read_ahead.reset(token)
 
     @override
     def iter_native(self, result: Any, **kwargs: Any) -> Iterator[tuple[str, Any]]:
@@ -346,7 +344,7 @@ class ReplidictBackend(KeyValueStoreBackend):
             if len(parts) < size:
                 raise ChordError(f"only {len(parts)} of {size} parts are left: the others have expired or were deleted")
             results = self._results_of(parts, shape)
-            with sending_callback():
+            with is_sending_callback.set(True):
                 callback.delay(results)
         except Exception as error:
             logger.exception("the chord %r has failed", request.group)

@@ -12,8 +12,8 @@ Rules:
 """
 
 import uuid
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
 
@@ -35,23 +35,14 @@ LIFETIME = 7 * 86_400.0
 
 UNREADABLE = "this message was stored in pieces, which have expired"
 
-_is_callback = ContextVar("replidict.celery.is_callback", default=False)
-
-
-@contextmanager
-def sending_callback() -> Iterator[None]:
-    """Let the messages of this block have any size, even outside of a task."""
-    token = _is_callback.set(True)
-    try:
-        yield
-    finally:
-        _is_callback.reset(token)
+is_sending_callback = ContextVar("replidict.celery.is_callback", default=False)
+"""Set while a chord's callback is sent. That message may have any size, even outside of a task."""
 
 
 def may_be_split(message: Payload) -> bool:
     """Whether a message may be stored in chunks: a worker sends it, and if it is a retry, it was split before."""
     headers = message["headers"]
-    return HEADER in headers if headers.get("retries") else _is_callback.get() or is_in_task()
+    return HEADER in headers if headers.get("retries") else is_sending_callback.get() or is_in_task()
 
 
 def write_in_chunks(text: str, write: Callable[[int, str], object]) -> None:

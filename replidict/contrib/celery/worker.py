@@ -65,11 +65,8 @@ class ConsumerStep(bootsteps.StartStopStep):
 
 def _as_consumer(start: Callable[[], object]) -> None:
     """Run the worker's loop, so that the transport can recognize the calls that come from it."""
-    token = is_in_consumer.set(True)
-    try:
+    with is_in_consumer.set(True):
         start()
-    finally:
-        is_in_consumer.reset(token)
 
 
 def _unless_lost(run: Callable[..., object]) -> Callable[..., None]:
