@@ -353,7 +353,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     @override
     def stand_down_group_leader(self, group_id: bytes) -> bool:
         lock = self._leading.pop(group_id, None)
-        return lock is not None and _released(lock)
+        return lock is not None and _release(lock)
 
     @override
     @_as_async_result
@@ -397,7 +397,7 @@ class ReplidictLock(locking.Lock):
         except IndexError:
             return False
         self._driver._acquired.discard(lock)
-        return _released(lock)
+        return _release(lock)
 
     @override
     def is_still_owner(self) -> bool:
@@ -438,7 +438,8 @@ def _is_held(lock: Lock | None) -> bool:
     return True
 
 
-def _released(lock: Lock) -> bool:
+def _release(lock: Lock) -> bool:
+    """Release a lock. Returns False if it was lost, or was not held."""
     with _translated():
         try:
             lock.release()

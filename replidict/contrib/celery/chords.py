@@ -48,6 +48,7 @@ class Chord:
         self._change({}, count_change=-1)
 
     def _change(self, values: dict[str, tuple[Any, float | None]], count_change: int) -> None:
+        """Store values with their ttls, and add to the count of parts, in one write. Then renew the keys if needed."""
         self._cluster.call(BlindWrite({}, values, {self._count_key: count_change}).commit)
         self._cluster.call(self._renew_and_check)
 

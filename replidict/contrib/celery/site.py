@@ -100,12 +100,13 @@ class ClusterAccess:
         copied_prefixes = prefixes_to_copy(settings.get("copy", False))
         settings["copy"] = copied_prefixes is None or [*copied_prefixes, self.folder("routes")]
         self._opener = opener(None, self.prefix, settings, None)
-        self._was_open = False
+        self._was_open = False  # whether the credentials have ever worked
         self._timeout: float = settings.get("timeout", 10.0)
         self._retrying = threading.local()  # `until` says how long a thread's calls count as further attempts
-        self._outage_until = 0.0
+        self._outage_until = 0.0  # until this monotonic time, `check_available` assumes an outage
         self._outage_cause = ""
-        self._probing_pid: int | None = None  # not a lock, which a forked child could inherit while it is held
+        self._probing_pid: int | None = None
+        """This process's id while one of its threads probes the cluster. A forked child could inherit a held lock."""
         self._outage_view: tuple[Dict, Dict] | None = None  # a dict, and its view with a long timeout
 
     def folder(self, *names: str) -> str:
@@ -137,6 +138,7 @@ class ClusterAccess:
             raise self.convert(error) from error.__cause__
 
     def _call_through_outage[T](self, function: Callable[[Dict], T]) -> T:
+        """Call a function with the dict, and repeat it after temporary errors, for up to `OUTAGE_MAX` seconds."""
         began = time.monotonic()
         has_warned = False
         while True:

@@ -5,6 +5,7 @@ import heapq
 import struct
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 
 # -- loop -------------------------------------------------------------------------------------------------------------
 #
@@ -19,14 +20,12 @@ from collections.abc import Callable
 _pack_time = struct.Struct("d").pack
 
 
+@dataclass(slots=True, eq=False)
 class Timer:
-    """A scheduled event."""
+    """A scheduled event. `action` is None once it has run, or was cancelled."""
 
-    __slots__ = ("action", "time")
-
-    def __init__(self, time: float, action: Callable[[], object]) -> None:
-        self.time = time
-        self.action: Callable[[], object] | None = action
+    time: float
+    action: Callable[[], object] | None
 
     def cancel(self) -> None:
         """Cancel the event."""
