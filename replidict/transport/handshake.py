@@ -234,14 +234,8 @@ class SessionState(Enum):
     FAILED = 6
 
 
-class Opened(Enum):
-    """The type of `OPENED`. A session yields `OPENED` once, when both sides have accepted each other, and yields
-    messages only after that."""
-
-    OPENED = 0
-
-
-OPENED = Opened.OPENED
+OPENED = sentinel("OPENED")
+"""A session yields this once, when both sides have accepted each other, and yields messages only after that."""
 
 type Received = Message | Request | Answer | bytearray
 
@@ -363,7 +357,7 @@ class WireSession:
         if self._called is not None and self.tls is None:
             self._send_hello()
 
-    def receive(self, data: bytes | memoryview) -> Iterable[Received | Opened]:
+    def receive(self, data: bytes | memoryview) -> Iterable[Received | OPENED]:
         """Process received bytes. Yields `OPENED` once, and then messages. If one side is a client, the messages are
         requests or answers.
 
@@ -385,7 +379,7 @@ class WireSession:
         self.incomplete = tls_pipe is not None and tls_pipe.incomplete
         return () if message is None else (message,)
 
-    def _receive_all(self, data: bytes | memoryview, in_handshake: bool) -> Iterator[Received | Opened]:
+    def _receive_all(self, data: bytes | memoryview, in_handshake: bool) -> Iterator[Received | OPENED]:
         """The general case of `receive`, for bytes that are not exactly one message."""
         try:
             if in_handshake:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from replidict.runtime import nonblocking
 from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
 from replidict.transport.framing import WireError
-from replidict.transport.handshake import Opened, Received, SessionState
+from replidict.transport.handshake import OPENED, Received, SessionState
 from replidict.transport.host_lookup import reason
 from replidict.transport.sockets import CHUNK_BYTES, SocketConnection, connected
 
@@ -45,7 +45,7 @@ class Traffic:
         clock: Callable[[], float],
         *,
         handshake_timeout: float,
-        on_event: Callable[[SocketConnection, Received | Opened], None],
+        on_event: Callable[[SocketConnection, Received | OPENED], None],
         on_data: Callable[[SocketConnection], None],
         ended: Callable[[SocketConnection, str, str, bool], None],
     ) -> None:
@@ -104,7 +104,6 @@ class Traffic:
         connection, `code` is "ended" if the other end definitely closed it, and "lost" otherwise."""
         if not connection.dead:
             connection.dead = True
-            connection.ended = code in ("ended", "closed")
             connection.error = WireError(code, text, by_peer)
             self.dead.append(connection)
             self._on_ended(connection, code, text, by_peer)

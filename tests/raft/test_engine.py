@@ -708,8 +708,8 @@ def test_a_member_that_moves_must_bring_what_it_has_acknowledged(start: Start) -
     a.engine.step()
     a.receive(C, msg.AppendEntries(2, 1, 1, 1, []))
     a.engine.on_disconnected(Node(B))
-    assert a.engine.log_refusal("id b", "elsewhere:1", last_index=0)
-    assert a.engine.log_refusal("id b", "elsewhere:1", last_index=1) is None
+    assert a.engine.old_copy_refusal("id b", "elsewhere:1", last_index=0)
+    assert a.engine.old_copy_refusal("id b", "elsewhere:1", last_index=1) is None
     a.receive(C, msg.LinksAre(2, C, {B: msg.Link(msg.Process("id b", "2"), [], "elsewhere:1")}, {}))
     assert a.engine.address_of(B) == "elsewhere:1"
     assert a.engine.process_refusal(B, msg.Process("id b", "3"))

@@ -215,7 +215,7 @@ def test_a_follower_asks_the_leader() -> None:
 
         # The connection to the leader is replaced, so the unanswered request fails.
         a.peer("b").connections += 1
-        a.outbox.take_lost()
+        a.outbox.fail_lost_requests()
         assert lost == [("lost", "the leader was lost")]
 
 

@@ -90,7 +90,7 @@ def test_a_request_to_a_follower_outlasts_a_change_of_leader() -> None:
         answers: list[object] = []
         a.outbox.ask(a.peer("b"), MembersRequest, answers.append)
         a.elections.follow(a.peer("c"), 2)
-        a.outbox.take_lost()
+        a.outbox.fail_lost_requests()
         reply = MembersReply(2, 1, None)
         a.outbox.on_reply(a.peer("b"), reply)
         assert answers == [reply]
@@ -127,7 +127,7 @@ def test_a_member_is_dropped_with_its_truncated_entry(dropped: list[str]) -> Non
         answers: list[object] = []
         a.outbox.ask(a.peer("d"), MembersRequest, answers.append)
         a.log.truncate(3)
-        a.outbox.take_lost()
+        a.outbox.fail_lost_requests()
         assert (sorted(a.state.peers), dropped, answers) == (["b:1", "c:1"], ["d:1"], [None])
 
 

@@ -506,12 +506,12 @@ def test_calls_that_are_lost(what: str) -> None:
                 a.elections.follow(a.peer("c"), 6)
             case "the member":
                 del a.state.peers["b:1"]
-        a.outbox.take_lost()
+        a.outbox.fail_lost_requests()
         assert answers == ([] if what == "nothing" else [None])
         reply = ReadIndexReply(5, question.request_id, 1)
         for _ in range(2):
             a.outbox.on_reply(leader, reply)
-            a.outbox.take_lost()
+            a.outbox.fail_lost_requests()
             assert answers == ([reply] if what == "nothing" else [None])
 
 
@@ -523,7 +523,7 @@ def test_a_full_queue_is_no_question() -> None:
         a.network.full = True
         assert not a.outbox.ask_leader(ReadIndexRequest, answers.append)
         a.peer("b").connected = False
-        a.outbox.take_lost()
+        a.outbox.fail_lost_requests()
         assert answers == []
 
 

@@ -262,7 +262,7 @@ def test_a_request_is_lost_with_its_connection(a: Parts) -> None:
     a.outbox.ask(a.peer("b"), MembersRequest, answers.append)
     a.peer("b").on_disconnected()
     a.peer("b").on_connected()
-    a.outbox.take_lost()
+    a.outbox.fail_lost_requests()
     assert answers == [None]
 
 

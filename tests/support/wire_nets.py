@@ -119,7 +119,7 @@ class Host:
         self.release_refusal = lambda address, release: None
         self.process_refusal = lambda address, process: None
         self.identify = lambda *arguments: None
-        self.log_refusal = self.identify
+        self.old_copy_refusal = self.identify
         self.history_refusal = self.identify
         self.name_of = lambda node_id, address: address
         self.address_of = str
