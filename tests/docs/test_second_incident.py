@@ -16,7 +16,7 @@ import pytest
 from replidict import ReplicatedDict, ReplidictError
 from replidict.raft.policy import autopilot
 from tests.support.clusters import QUICK, founding_as_before_2, free_addresses, wait_until
-from tests.support.command import stdout_of
+from tests.support.command import inspect, stdout_of
 from tests.support.restores import ALL, Machines
 from tests.support.serving import ROOT
 
@@ -109,7 +109,9 @@ class Cluster(Machines):
 
     def move_abandoned_folder(self):
         as_told("another cluster id than `replidict status`, move the folder in the line `archive`")
-        newest = json.loads(self.command("inspect", self.archive, "--json"))
+        done = inspect(self.archive, "--json")
+        assert done.exit_code == 0 or "two histories overlap" in done.stderr, done.output  # once this cluster uploads
+        newest = json.loads(done.stdout)
         assert newest["cluster_id"] != self.nodes[0].status().cluster_id
         Path(newest["archive"]).rename(self.root / "abandoned")
 
