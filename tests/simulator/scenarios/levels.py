@@ -135,7 +135,7 @@ def _old_program(listeners: Listeners, machine: Machine) -> SimulatedEnd:
     end = SimulatedEnd(listeners.world, rng, "program", lambda: loop.now, lambda function: function())
     end.listen(on_message, lambda: None)
     listeners.connect(end, machine.address, rng)
-    until(listeners.world, end.is_open, "the handshake is over")
+    until(listeners.world, end.poll_handshake, "the handshake is over")
     end.send(msg.encode(msg.Connect(msg.VERSION, OLDEST.version, "", 0, False, 0.0, OLDEST.level)))
     return end
 
