@@ -11,6 +11,7 @@ from replidict.aio.watch import AT_ONCE, Watch
 from replidict.api.listener import BaseListener
 from replidict.api.watch import Event
 from replidict.options import Seconds
+from replidict.runtime.cleanup import closed_on_error
 
 _listeners: set[Listener] = set()
 """Keeps the running listeners alive. An event loop has only weak references to its tasks, and the program may drop its
@@ -27,11 +28,8 @@ class Listener(BaseListener, AsyncClosing):
 
     async def _start(self) -> Self:
         """Wait for the first snapshot, and start the task that calls the callback."""
-        try:
+        with closed_on_error(self._watch):
             first = await self._watch.next(self._timeout)
-        except BaseException:
-            self._watch.close()
-            raise
         events = self._first_events(first)
         self._task = asyncio.create_task(self._run(events), name="on_change")
         self._task.add_done_callback(self._forget)  # the task may be cancelled before it begins

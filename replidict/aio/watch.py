@@ -8,6 +8,7 @@ from replidict.aio.waiting import Driver, TaskWaiter
 from replidict.api.watch import BaseIterator, BaseWatch, Change, ChangeReader, Reader
 from replidict.errors import ClosedError
 from replidict.options import Seconds
+from replidict.runtime.cleanup import closed_on_error
 
 AT_ONCE = 32
 """`next` yields to the event loop once in this many calls, so that other tasks can run even if there is always
@@ -48,11 +49,8 @@ class WaitingIterator[Given](BaseIterator[Given]):
         return item
 
     async def __aenter__(self) -> Self:
-        try:
+        with closed_on_error(self):
             await self._start()
-        except BaseException:
-            self.close()
-            raise
         return self
 
     async def __aexit__(self, *exception: object) -> None:

@@ -26,11 +26,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+from replidict.runtime.cleanup import closed_on_error
 from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.operating_system import open_secret
 from replidict.runtime.threads import clock
 from replidict.transport.proofs import Side, sides_of, transcript_of
-from replidict.transport.sockets import closed_on_error, dial, listener_at, receive_exactly
+from replidict.transport.sockets import dial, listener_at, receive_exactly
 lazy from replidict.runtime.poller import POLL_EVENT_TYPE, Poller  # the command starts faster without it
 
 IS_USED = sys.platform == "win32"

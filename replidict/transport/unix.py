@@ -25,6 +25,7 @@ lazy import tempfile
 from replidict.errors import StorageError
 from replidict.options import FRAME_MAX
 from replidict.runtime import nonblocking
+from replidict.runtime.cleanup import closed_on_error
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.operating_system import DIRECTORY, system_timeout, user_id
@@ -32,7 +33,7 @@ from replidict.runtime.threads import clock
 from replidict.signals import ignoring
 from replidict.transport import loopback
 from replidict.transport.framing import FrameReader, WireError, frame
-from replidict.transport.sockets import closed_on_error, receive_exactly
+from replidict.transport.sockets import receive_exactly
 lazy from replidict.runtime.poller import POLL_EVENT_TYPE, Poller  # the command starts faster without it
 
 NAME = "attach"

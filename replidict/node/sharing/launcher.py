@@ -22,6 +22,7 @@ from replidict.node.relays.discover_source import Source
 from replidict.node.relays.offers import discover_answers
 from replidict.node.serving.attached_processes import NodeProcessState
 from replidict.node.sharing.node_process import ANSWER_MARK, LINK_VARIABLE, open_shared
+from replidict.runtime.cleanup import closed_on_error
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.symlinks import FollowedPath
@@ -79,12 +80,9 @@ class NodeStart:
         self._lookup: CallInThread[bytes] | None = None
         try:
             self._channel = open_closed_in_child(_Channel)
-            try:
+            with closed_on_error(self._channel):
                 self._spawn(command, directory.link)
                 self._send_setup(directory.lock.descriptors, settings)
-            except BaseException:
-                self._channel.close()
-                raise
         finally:
             directory.lock.handed_over()
 

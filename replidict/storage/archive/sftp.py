@@ -15,6 +15,7 @@ import paramiko
 from fsspec.implementations.sftp import SFTPFileSystem
 
 from replidict.options import parse_duration
+from replidict.runtime.cleanup import closed_on_error
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import clock
 from replidict.storage.archive.host_keys import HostKeyCheck
@@ -99,7 +100,7 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
         self.client = paramiko.SSHClient()
         self.close = weakref.finalize(self, self.client.close)
         self.close.atexit = False  # the last upload may come later
-        try:
+        with closed_on_error(self):
             check = HostKeyCheck(*self._server, self._if_unknown, self._must_save_key)
             self.client.set_missing_host_key_policy(check)
             self.client.connect(self.host, transport_factory=check.transport, **options)
@@ -107,9 +108,6 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
                 _set_tcp_options(self.client.get_transport().sock, options["timeout"])
             self.ftp = self.client.open_sftp()
             self.ftp.get_channel().settimeout(options["timeout"])
-        except BaseException:
-            self.close()
-            raise
 
     def is_connected(self) -> bool:
         """Whether the connection is still open. Servers end idle ones."""
