@@ -20,7 +20,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from io import FileIO
 from math import inf
@@ -399,6 +399,20 @@ def unacknowledged_bytes(sock: socket.socket) -> int:
         if sys.platform == "darwin":
             return sock.getsockopt(socket.SOL_SOCKET, _MACOS_SO_NWRITE)
     return 0
+
+
+def peer_of(sock: socket.socket) -> tuple[int, int | None]:
+    """Return the user id and the process id of the process at the other end. The process id is None if the operating
+    system doesn't report it. Raises `OSError` if the system reports neither."""
+    if hasattr(socket, "SO_PEERCRED"):
+        pid, uid, _ = struct.unpack("iII", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        return uid, pid
+    data = sock.getsockopt(0, 1, 76)  # LOCAL_PEERCRED gives `struct xucred`: version, uid, groups
+    _, uid = struct.unpack_from("II", data)
+    if sys.platform == "darwin":
+        with suppress(OSError):  # the other end has been closed
+            return uid, sock.getsockopt(0, 2)  # LOCAL_PEERPID
+    return uid, None
 
 
 def usable_host(host: str) -> str:

@@ -14,7 +14,6 @@ Rules:
 
 import os
 import socket
-import struct
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -28,7 +27,7 @@ from replidict.runtime import nonblocking
 from replidict.runtime.cleanup import closed_on_error
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.nonblocking import NO_SIGPIPE
-from replidict.runtime.operating_system import DIRECTORY, system_timeout, user_id
+from replidict.runtime.operating_system import DIRECTORY, peer_of, system_timeout, user_id
 from replidict.runtime.threads import clock
 from replidict.signals import ignoring
 from replidict.transport import loopback
@@ -188,20 +187,6 @@ def _socket() -> socket.socket:
     if sys.platform == "win32":
         raise NotImplementedError
     return open_closed_in_child(lambda: socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
-
-
-def peer_of(sock: socket.socket) -> tuple[int, int | None]:
-    """Return the user id and the process id of the process at the other end. The process id is None if the operating
-    system doesn't report it. Raises `OSError` if the system reports neither."""
-    if hasattr(socket, "SO_PEERCRED"):
-        pid, uid, _ = struct.unpack("iII", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-        return uid, pid
-    data = sock.getsockopt(0, 1, 76)  # LOCAL_PEERCRED gives `struct xucred`: version, uid, groups
-    _, uid = struct.unpack_from("II", data)
-    if sys.platform == "darwin":
-        with suppress(OSError):  # the other end has been closed
-            return uid, sock.getsockopt(0, 2)  # LOCAL_PEERPID
-    return uid, None
 
 
 def process_at(sock: socket.socket) -> int | None:
