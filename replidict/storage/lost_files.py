@@ -20,7 +20,6 @@ Rules:
 import hashlib
 import os
 import socket
-import struct
 import sys
 import time
 from collections.abc import Callable
@@ -31,7 +30,7 @@ from replidict.errors import StorageError
 from replidict.runtime.files import surely_exists
 from replidict.runtime.fork_hooks import closed_in_child
 from replidict.runtime.nonblocking import NO_SIGPIPE
-from replidict.runtime.operating_system import inode_of, user_id
+from replidict.runtime.operating_system import inode_of, peer_of, user_id
 from replidict.runtime.symlinks import FollowedPath
 from replidict.signals import ignoring
 lazy from replidict.runtime.poller import POLL_EVENT_TYPE, Poller  # the command starts faster without it
@@ -189,7 +188,5 @@ def _socket_name(directory: Path) -> bytes:
 
 def _is_same_user(sock: socket.socket) -> bool:
     """Whether the other end runs as this user. Abstract sockets have no permissions."""
-    if sys.platform != "linux":
-        return False
-    _, user, _ = struct.unpack("iII", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-    return bool(user == user_id())
+    user, _ = peer_of(sock)
+    return user == user_id()
