@@ -12,6 +12,7 @@ Rules:
 
 from collections.abc import Callable, Mapping, Set
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from replidict.calls.typed.conversion import Converter, guarded
@@ -34,22 +35,16 @@ class Trip(NamedTuple):
     """How `back` differs from `value`."""
 
 
+@dataclass(eq=False, repr=False)
 class RoundTrips:
     """Encodes values of one type, and reads them back. The methods raise `Mismatch` or `EncodingError`."""
 
-    def __init__(
-        self,
-        converter: Converter,
-        encode: Callable[[Any], bytes],
-        decode: Callable[[bytes], Any],
-        refuses_frozendicts: Callable[[], bool] | None,
-    ) -> None:
-        """`encode` and `decode` convert between plain data and bytes. `refuses_frozendicts` tells whether the cluster
-        does so. It is None for a custom codec."""
-        self._refuses_frozendicts = refuses_frozendicts
-        self._converter = converter
-        self._encode = encode
-        self._decode = decode
+    _converter: Converter
+    _encode: Callable[[Any], bytes]
+    """Converts plain data to bytes. `_decode` does the reverse."""
+    _decode: Callable[[bytes], Any]
+    _refuses_frozendicts: Callable[[], bool] | None
+    """Tells whether the cluster refuses frozendicts. None for a custom codec."""
 
     def usual(self, value: Any) -> Trip:
         """Store a value as its class serializes it."""

@@ -45,22 +45,18 @@ class _Inquiry:
     call: Call[str]
 
 
+@dataclass(eq=False, repr=False)
 class RepairCoordinator:
     """Answers the questions of damaged nodes. Only the node's thread may use it."""
 
-    def __init__(
-        self,
-        engine: Engine,
-        machine: StateMachine,
-        node_id_at: NodeIdAt | None,
-        too_old: Callable[[str, Release], str | None],
-    ) -> None:
-        """`too_old` returns why a node of some release can't be a member."""
-        self._engine = engine
-        self._state = engine.state
-        self._node_id_at = node_id_at
-        self._machine = machine
-        self._too_old = too_old
+    _engine: Engine
+    _machine: StateMachine
+    _node_id_at: NodeIdAt | None
+    _too_old: Callable[[str, Release], str | None]
+    """Returns why a node of some release can't be a member."""
+
+    def __post_init__(self) -> None:
+        self._state = self._engine.state
         self._inquiries: dict[tuple[str, str], _Inquiry] = {}  # by the successor's id and address
 
     def answer(self, question: RepairQuestion) -> RepairVerdict:
