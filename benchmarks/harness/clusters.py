@@ -11,6 +11,7 @@ from typing import Any, override
 
 from benchmarks.support.processes import Child, Program, cpu_seconds, kill_process, wait_until
 from benchmarks.systems import etcd, hashicorp, pysyncobj
+from replidict.runtime.operating_system import peer_of
 from replidict.testing.cluster import free_addresses
 from replidict.transport import unix
 
@@ -62,7 +63,7 @@ class Embedded(Member):
         if not self._config.get("share"):
             return self.client.pid
         with unix.call(Path(self._config["path"])) as sock:
-            _, pid = unix.peer_of(sock)
+            _, pid = peer_of(sock)
         assert pid is not None, "Linux reports it"
         return pid
 
