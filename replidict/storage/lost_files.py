@@ -27,6 +27,7 @@ from contextlib import closing
 from pathlib import Path
 
 from replidict.errors import StorageError
+from replidict.runtime.cleanup import closed_on_error
 from replidict.runtime.files import surely_exists
 from replidict.runtime.fork_hooks import closed_in_child
 from replidict.runtime.nonblocking import NO_SIGPIPE
@@ -130,13 +131,10 @@ class PathListener:
         if sys.platform == "linux" and self._socket is None:
             with ignoring(OSError):
                 sock = closed_in_child(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
-                try:
+                with closed_on_error(sock):
                     sock.setblocking(False)
                     sock.bind(self._name)
                     sock.listen()
-                except OSError:
-                    sock.close()
-                    raise
                 self._socket = sock
                 self._poller.subscribe(sock.fileno(), self._answer, POLL_EVENT_TYPE.READ)
 

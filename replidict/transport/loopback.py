@@ -108,11 +108,8 @@ class LoopbackEntrance:
         with closed_on_error(listener_at(socket.AF_INET, (HOST, 0))) as self.listener:
             _, port = self.listener.getsockname()
             self._file = open_secret(directory / NAME)
-            try:
+            with closed_on_error(self._file):
                 self._file.write(_RECORD.pack(port, self._key))
-            except OSError:
-                self._file.close()
-                raise
 
     def check(self, sock: socket.socket) -> None:
         """Ask a new caller for its proof. Raises `OSError` if the connection has failed."""
