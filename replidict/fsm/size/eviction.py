@@ -133,11 +133,6 @@ class Evictor:
     def plan(self, table: QuotaTable, growth: KeyGrowth, access: Access | None) -> list[Eviction]:
         """Return what to evict for an operation with this growth, or raise `OverQuota`. `growth` maps each of the
         operation's keys to what it adds. `access` has the rights of the token that has sent the operation, if any."""
-        if len(growth) == 1:  # a shortcut for the usual case
-            (only_key,) = growth
-            account = table.account_of(only_key)
-            eviction = self._make_room(table, account, growth, access) if account else None
-            return [eviction] if eviction else []
         evictions = []
         for account, keys in table.split(growth).items():
             if account is None:
