@@ -145,7 +145,7 @@ class Body:
             return False
         if isinstance(write, cmd.Add | cmd.SetDefault):
             return self._reads.is_present(key) is not True
-        if isinstance(write, cmd.Delete | cmd.Pop | cmd.Take):
+        if isinstance(write, cmd.Delete | cmd.Take):
             return self._reads.is_present(key) is not False
         return True
 

@@ -59,10 +59,10 @@ def last_of(copy: DictCopy, prefix: str) -> int:
     return max((number for number, _, _ in entries_of(copy, prefix, last_destroyed)), default=last_destroyed)
 
 
-def check_kind(copy: DictCopy, prefix: str, jobs: bool) -> None:
-    """Raise `ReplidictError` if `jobs` is True and the prefix belongs to a stream, or vice versa."""
+def _refuse_stream(copy: DictCopy, prefix: str) -> None:
+    """Raise `ReplidictError` if the prefix belongs to a stream instead of a queue."""
     try:
-        copy.machine.coordination.queues.check_kind(prefix, jobs)
+        copy.machine.coordination.queues.check_kind(prefix, jobs=True)
     except OtherEntries as error:
         raise ReplidictError(str(error)) from None
 
@@ -75,7 +75,7 @@ def counts_of(copy: DictCopy, prefix: str) -> tuple[int, int, int, int]:
         settled = machine.settled
         index = machine.coordination.queues.indexes.get(prefix)
         if index is None:
-            check_kind(copy, prefix, jobs=True)
+            _refuse_stream(copy, prefix)
             return length_of(copy, prefix), 0, 0, 0
         counts = index.counts()
         is_consistent = counts == index.counts() and settled == machine.revision  # no job moved during the count
@@ -96,7 +96,7 @@ def jobs_of(
 ) -> list[tuple[JobRecord, Item]]:
     """Return the jobs in this state whose number is greater than `after`, in order, each with the item of its key."""
     check_state(state)
-    check_kind(copy, prefix, jobs=True)
+    _refuse_stream(copy, prefix)
     jobs: list[tuple[JobRecord, Item]] = []
     page_size = limit
     while limit is None or len(jobs) < limit:

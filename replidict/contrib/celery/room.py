@@ -136,7 +136,6 @@ class RoomCheck:
     """The check for the messages of one channel."""
 
     def __init__(self, cluster: ClusterAccess) -> None:
-        self._cluster = cluster
         self._results = cluster.folder("results")
         self._queues = cluster.folder("queues")
         self._bytes_until_check = 0
