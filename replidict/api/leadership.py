@@ -11,7 +11,7 @@ from typing import Any
 from replidict.api.core import DictCore, Unpicklable
 from replidict.api.locks import Held, acquire, is_held, lock_spec, release
 from replidict.calls.arguments import check_has_run, check_iterates_nothing
-from replidict.errors import ClosedError, ReplidictError, raise_copy
+from replidict.errors import ClosedError, ReplidictError
 from replidict.local_copy.locks import LockSpec
 from replidict.local_copy.waiting import CTRL_C_GRACE, LEADER_POLL, Steps, ThreadWaiter, Waiter, run, while_led
 from replidict.options import Seconds
@@ -56,8 +56,7 @@ def failure_of(error: BaseException) -> Exception:
 
 def candidate_spec(core: DictCore[Any, Any], name: str, ttl: Seconds, info: str) -> LockSpec:
     """Validate the arguments of `run_as_leader`."""
-    if core.copy.failure is not None:
-        raise_copy(core.copy.failure)
+    core.copy.check_running()
     return lock_spec(name, ttl, shared=False, info=info, prefix=core.keyspace.prefix)
 
 

@@ -29,7 +29,7 @@ from replidict.calls.remote_read_set import RemoteReadSet
 from replidict.calls.stale_writes import check_values
 from replidict.calls.value_codec import Typing, ValueCodec
 from replidict.calls.writeback import Assignments, Copies, Writeback, tracker_for
-from replidict.errors import ReplidictError, raise_copy
+from replidict.errors import ReplidictError
 from replidict.fsm import commands as cmd
 from replidict.fsm.key_range import ByPrefix, KeyRange
 from replidict.fsm.outcomes import Item
@@ -292,8 +292,7 @@ class TransactionState:
         """Whether `clear` was called. If it found the dict empty, the commit checks that the dict is still empty."""
         self.over = False
         self.revision: int | None = None
-        if copy.failure is not None:
-            raise_copy(copy.failure)
+        copy.check_running()
 
     @property
     def has_read(self) -> bool:

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 
 from replidict.client.remote_copy import RemoteCopy
-from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, raise_copy, waits_for_itself
+from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, waits_for_itself
 from replidict.local_copy.calls import rounded
 from replidict.messages import copy_messages as msg
 from replidict.messages.failures import unpack
@@ -76,8 +76,7 @@ class RemoteAdmin:
         """
         copy = self.copy
         deadline = clock() + seconds
-        if copy.failure is not None:
-            raise_copy(copy.failure)
+        copy.check_running()
         if in_node_thread():
             raise waits_for_itself(NotCommitted, "the request was not sent, and changed nothing")
         replies: list[msg.Reply | None] = []
