@@ -2,9 +2,24 @@
 
     python -m tests.chaos NAME [--seconds 120] [--seed N] [--json FILE]
 
-NAME is one of: writes, watch, expiry, locks, transactions, increment, jobs, workers, growth, shared, servers,
-connected, crowd, deploy, full, power, soak. Prints each fault, and at the end a summary as JSON. The exit status is 1
-if a promise was broken; `violations` in the summary says which one, and how.
+Prints each fault, and at the end a summary as JSON. The exit status is 1 if a promise was broken; `violations` in the
+summary says which one, and how. NAME is one of these workloads:
+
+    writes, increment  Counters and registers, whose history must be linearizable. `writes` also reads through a
+                       `ConsistentView`.
+    watch              Watches, some of which use HTTP or move between nodes
+    expiry, locks      Keys with TTLs, leases, locks and fenced writes
+    transactions       Bank transfers, duty rosters and seat bookings
+    jobs               Workers and streams, with jobs that kill their worker
+    shared, workers, servers
+                       Programs and web servers that share a node, and are killed at random
+    connected          Connected programs with each kind of `copy`. It needs `unshare` and `ip`.
+    crowd              1,500 connected programs. On two cores, it needs `--slowdown 10`.
+    growth, deploy     A cluster that grows, shrinks, and has all its nodes replaced
+    lost_disks         Nodes with `peers=` that are killed, emptied and started again, with TLS or a secret
+    full               Members with little memory and a full dict
+    power              Power cuts on all machines at once
+    soak               All features for ten minutes, checking for leaks
 """
 
 import argparse

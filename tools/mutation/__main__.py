@@ -4,6 +4,8 @@
 
 A mutant is caught if a test fails or hangs, and survives if all pass. If its time is up first, it is undecided. The
 command prints the mutants that are neither caught nor explained in `survivors.toml`, and fails if there are any.
+Add a test for each of those, delete the code if it is needless, or explain in `survivors.toml` why the mutant breaks no
+guarantee. Don't pin an optimization with a test.
 
 Each run continues the last one: it gives the mutants that it would print more time, and tries new tests on them. A
 test that has changed only counts as new under a new name. Delete `.mutation` to start afresh.
