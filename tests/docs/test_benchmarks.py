@@ -6,28 +6,30 @@ import os
 import re
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from itertools import pairwise, product
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+import replidict
 from benchmarks import overload
-from benchmarks.__main__ import main
+from benchmarks.__main__ import arguments, main
 from benchmarks.harness.clusters import cluster
 from benchmarks.harness.jobs import Jobs
 from benchmarks.harness.settings import Settings
-from benchmarks.reports import page
-from benchmarks.reports.results import ANY, Result, Row, Step, load
+from benchmarks.reports import machine, page
+from benchmarks.reports.results import ANY, Result, Row, Step, load, medians
 from benchmarks.reports.terminal import plain
-from benchmarks.suite import BENCHMARKS, calls, counters
+from benchmarks.suite import BENCHMARKS, calls, counters, latency
 from benchmarks.suite.latency import timed
 from benchmarks.suite.locks import between
 from benchmarks.support.measure import percentile, run_threads
 from benchmarks.support.processes import Failed
 from benchmarks.systems import etcd, hashicorp
 from tests.support.platforms import needs_linux
+from tests.support.storage import copy_node_files, open_rig
 
 pytestmark = pytest.mark.slow
 
@@ -120,6 +122,28 @@ def test_the_folder_runs_from_anywhere_without_an_editable_install(tmp_path: Pat
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(r"Single node +[\d.,]+ ms", done.stdout)
+
+
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize(("nodes", "name"), [(1, "Single node"), (5, "Five nodes")])
+def test_the_flags_choose_what_latency_measures(nodes: int, name: str, tmp_path: Path) -> None:
+    """The nodes really hold the keys and values that the output names."""
+    workload = arguments(f"--nodes {nodes} --keys 50 --size 700 --threads 3".split()).workload
+    rows = []
+    with closing(latency.measure(Settings(tmp_path, quick=True, peers=(), workload=workload))) as measuring:
+        assert next(measuring).text.endswith("50 keys, values of 700 bytes, 1 and 3 threads")
+        for each in measuring:
+            if isinstance(each, Row):
+                rows.append(each)
+                if each.system == "disk":  # the last row, while the nodes still run
+                    break
+        [last_node] = tmp_path.glob(f"*/n{nodes - 1}")
+        copied = copy_node_files(last_node, tmp_path / "copy")
+    with open_rig(copied) as node:
+        values = node.content().values()
+    assert len(values) == 50
+    assert {len(value) for value in values if isinstance(value, bytes)} == {700}
+    assert {"Write of 700 bytes, synced to disk": f"{name}, 3 threads on the leader"} in [row.case for row in rows]
 
 
 def test_pipelined_writes_reach_the_whole_dict() -> None:
@@ -295,6 +319,22 @@ def test_failures_are_counted_and_not_timed() -> None:
     assert found["count"] == 0 and found["errors"] > 2 and found["error"] == "OSError: no"
 
 
+def test_medians_and_ratios() -> None:
+    """A ratio compares the medians of the same case. `ANY` in a case matches every value."""
+    rows = [Row("replidict", {"nodes": 3, "threads": 1}, {"p50 ms": value}) for value in (9.0, 1.0, 2.0)]
+    rows += [
+        Row("etcd", {"nodes": 3, "threads": 1}, {"p50 ms": 4.0}),
+        Row("etcd", {"nodes": 1, "threads": 1}, {"p50 ms": 100.0}),
+        Row("floor", {"nodes": ANY, "threads": 1}, {"p50 ms": 1.0}),
+    ]
+    result = Result("name", "title", ("p50 ms",), ("etcd", "floor"))
+    result.rows, result.runs = medians(rows)
+    assert [len(run) for run in result.runs] == [3, 1, 1, 1]
+    assert result.ratios(result.rows[0]) == {"etcd": {"p50 ms": 0.5}, "floor": {"p50 ms": 2.0}}
+    assert result.ratios(result.rows[1]) == {}
+    assert "0.500x" in plain(result)
+
+
 @pytest.mark.exhaustive
 def test_a_run_replaces_only_its_own_results(tmp_path: Path) -> None:
     """Running one benchmark keeps the saved figures of the others."""
@@ -325,6 +365,12 @@ def test_the_pages_show_the_saved_results() -> None:
     assert [name for name in published if saved[name]["failed"]] == []
 
 
+def test_a_run_names_the_version_of_the_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After the version is raised for a release, the figures carry it without a new installation."""
+    monkeypatch.setattr(replidict, "__version__", "99")
+    assert machine.describe(tmp_path, peers=())["versions"]["replidict"] == "99"
+
+
 def test_a_table_names_the_release_of_each_benchmark() -> None:
     """If a table combines several benchmarks and one is measured again, the table names the new release
     for that one.
@@ -332,6 +378,15 @@ def test_a_table_names_the_release_of_each_benchmark() -> None:
     saved = load(page.RESULTS)
     saved["reads"]["about"]["versions"]["replidict"] = "99"
     assert re.search(r"; `python -m benchmarks reads`, [^;]*replidict 99", page.table(page.TABLES["headlines"], saved))
+
+
+def test_the_page_names_only_the_machines_of_its_own_figures() -> None:
+    saved = load(page.RESULTS)
+    saved["reads"]["about"]["processor"] = "the processor of a table"
+    saved["usage"]["about"]["processor"] = "the processor of no table"
+    text = page.render("<!-- table: machine --><!-- end -->", saved)
+    assert "For `reads`:\n\n- Machine: the processor of a table" in text
+    assert "of no table" not in text
 
 
 def test_a_cell_combines_the_rounds() -> None:
