@@ -72,7 +72,7 @@ def test_the_tests_of_a_user_pass(tmp_path: Path) -> None:
         text=True,
         timeout=240,
     )
-    assert re.search(r"^5 passed", ran.stdout, re.MULTILINE), ran.stdout + ran.stderr
+    assert re.search(r"^6 passed", ran.stdout, re.MULTILINE), ran.stdout + ran.stderr
     assert ran.returncode == 0
     assert os.listdir(here) == ["test_shop.py"]
     assert os.listdir(temporary) == []
