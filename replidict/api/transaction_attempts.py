@@ -29,14 +29,14 @@ from replidict.calls.caller_warnings import warn_caller
 from replidict.calls.keyspace import Keyspace
 from replidict.calls.read_set import Changed, ReadSet
 from replidict.calls.remote_read_set import Answers, Unanswered
-from replidict.calls.turns import Turns
+from replidict.calls.turns import LOSSES, Turns
 from replidict.calls.writeback import Assignments
 from replidict.errors import MissedValue, NotCommitted, TransactionConflict, before_writing, waits_for_itself
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import decode_key
 from replidict.local_copy.calls import NOTHING, Prepared, is_current, rounded
 from replidict.local_copy.dict_copy import DictCopy
-from replidict.local_copy.waiting import ANSWER_TIME, Pending, Steps, Waiter, on_write
+from replidict.local_copy.waiting import Pending, Steps, Waiter, on_write, time_for_write
 from replidict.messages.effects import Answer
 from replidict.messages.queries import Query
 from replidict.runtime.threads import in_node_thread
@@ -46,10 +46,6 @@ from replidict.text import brief
 FIRST_PAUSE = 0.001
 """The maximum random backoff before the first retry, in seconds. It doubles with each retry, up to `LONGEST_PAUSE`."""
 LONGEST_PAUSE = 0.1
-
-LOSSES = 3
-"""The number of conflicts after which a transaction queues for a lock. If another transaction already holds the lock,
-one conflict is enough."""
 
 USE_T = "Write through t instead of d, and through t.sub(...) instead of a sub-dict"
 
@@ -68,6 +64,12 @@ def begin(waiter: Waiter, core: DictCore[Any, Any], seconds: float, linearizable
                 raise waits_for_itself(NotCommitted, "this transaction has not begun")
             yield from waiter.read_barrier(seconds)
         yield from waiter.until_readable(seconds)
+
+
+def may_take_turns(copy: DictCopy) -> bool:
+    """Whether the caller may wait for the locks of `calls.turns`. Inside a transaction or an edit, it could deadlock on
+    their locks."""
+    return not (may_hold_up_body(copy) or is_in_edit(copy) or in_node_thread())
 
 
 def _ask_before_writing(keyspace: Keyspace, query: Query, seconds: float) -> Answer:
@@ -352,11 +354,8 @@ class Attempts:
         return changed
 
     def seconds(self) -> float:
-        """How long this attempt may wait for its writes to commit, in seconds. An attempt just before the deadline
-        still gets `ANSWER_TIME`. Otherwise it would raise `OutcomeUnknown` on a healthy cluster."""
-        if self._runs == 1:
-            return self._seconds
-        return max(self._time_left(), min(self._seconds, ANSWER_TIME))
+        """How long this attempt may wait for its writes to commit, in seconds."""
+        return self._seconds if self._runs == 1 else time_for_write(self._copy, self._deadline, self._seconds)
 
     def is_late(self) -> bool:
         """Whether the deadline of the whole call has passed."""
@@ -428,10 +427,8 @@ class Attempts:
         return conflict(keys, f"this happened in {attempts}{within}, and {written}")
 
     def _get_turns(self) -> Turns | None:
-        """Return the call's locks, or None if it must run without any. Inside another transaction or an edit, it could
-        deadlock on their locks."""
-        is_nested = may_hold_up_body(self._copy) or is_in_edit(self._copy)
-        if is_nested or not self._takes_turns or in_node_thread():
+        """Return the call's locks, or None if it must run without any."""
+        if not (self._takes_turns and may_take_turns(self._copy)):
             return None
         if self._turns is None:
             self._turns = Turns(self._waiter, self._deadline)

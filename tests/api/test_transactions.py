@@ -30,8 +30,8 @@ from replidict import (
     TransactionConflict,
 )
 from replidict.api.for_adapters.writes import BlindWrite
-from replidict.api.transaction_attempts import LOSSES
 from replidict.calls.read_set import ReadSet
+from replidict.calls.turns import LOSSES
 from replidict.fsm.access.rights import lock_of
 from replidict.fsm.key_map import items_of
 from replidict.fsm.outcomes import in_columns

@@ -1,8 +1,8 @@
 """A call that reads before it writes notices another write in between (guarantee: Atomic)."""
 
+import asyncio
 from contextlib import contextmanager
 from dataclasses import dataclass
-from decimal import Decimal
 from functools import partial
 from typing import Annotated
 from unittest.mock import patch
@@ -11,6 +11,7 @@ import pytest
 from msgspec import Meta
 
 from replidict import DecodingError, EncodingError
+from replidict.calls.turns import LOSSES, Turns
 from replidict.local_copy.calls import NOTHING
 from replidict.local_copy.waiting import ANSWER_TIME, Waiter, on_write
 from tests.support.internals import copy_of
@@ -65,21 +66,12 @@ def test_a_typed_increment_notices_that_its_key_was_created(d):
         assert round(numbers.ttl("k") / 3600) == 1
 
 
-@pytest.mark.parametrize("kind", [int, float, Decimal])
-def test_an_increment_of_a_plain_number_loses_at_most_once(any_dict, kind):
-    """Each of its writes is overtaken, as it would be by a busy writer that is closer to the leader."""
-    numbers = any_dict.sub("numbers/", type=kind)
-    rival = partial(numbers.increment, "k", 10)
-    with overtaken_by(rival, rival), patch.object(Waiter, "write", autospec=True, side_effect=Waiter.write) as write:
-        assert repr(numbers.increment("k")) == repr(kind(21))
-    assert write.call_count == 4  # two of them are the rival's
-    assert repr(any_dict["numbers/k"]) == repr(kind(21))
-
-
 @pytest.mark.parametrize(
     ("kind", "values", "error"),
     [
         (int, [1.5], DecodingError),
+        (int, [1, 1.5], DecodingError),
+        (int, [1] * LOSSES + [1, 1.5], DecodingError),
         (int, [1, "text"], DecodingError),
         (Annotated[int, Meta(le=5)], [1, 5], EncodingError),
     ],
@@ -91,12 +83,28 @@ def test_an_increment_that_was_overtaken_still_checks_its_type(d, kind, values, 
     assert d["numbers/k"] == values[-1]
 
 
-def test_an_increment_that_was_overtaken_ignores_a_default_that_it_does_not_need(d):
-    """That default would not fit the type."""
+@pytest.mark.parametrize("place", ["top level", "edit", "event loop"])
+def test_an_increment_waits_for_a_turn_only_if_that_holds_up_nobody(d, place):
+    """The call ahead of it might be waiting for the edit's lock, or be a task of the loop that it blocks."""
     numbers = d.sub("numbers/", type=int)
-    numbers["k"] = 1
-    with overtaken_by(partial(numbers.set, "k", 5)):
-        assert numbers.increment("k", default=0.5) == 6
+
+    def increment():
+        with overtaken_by(*[partial(numbers.set, "k", 5)] * LOSSES):
+            assert numbers.increment("k") == 6
+
+    async def block_the_loop():
+        increment()
+
+    with patch.object(Turns, "take", autospec=True, side_effect=Turns.take) as take:
+        if place == "edit":
+            with d.edit("order", default={}):
+                increment()
+        elif place == "event loop":
+            asyncio.run(block_the_loop())
+        else:
+            increment()
+    assert take.called == (place == "top level")
+    assert not copy_of(d).locks.lines
 
 
 def test_a_retry_just_before_the_deadline_has_time_to_commit(d):

@@ -1,4 +1,4 @@
-"""How calls of `transact` take turns."""
+"""How calls of `transact`, and typed increments, take turns."""
 
 import asyncio
 from unittest import mock
@@ -6,8 +6,7 @@ from unittest import mock
 import pytest
 
 from replidict import TransactionConflict
-from replidict.api.transaction_attempts import LOSSES
-from replidict.calls.turns import LOCK_TTL, Line, Turns
+from replidict.calls.turns import LOCK_TTL, LOSSES, Line, Turns
 from replidict.local_copy.waiting import ThreadWaiter
 from replidict.testing import simulate
 from tests.support.concurrency import write_concurrently
@@ -218,3 +217,22 @@ def test_slow_transactions_on_a_hot_key_end_within_their_timeout():
 
     simulate(workload, seed=1, seconds=50, faults=())
     assert sorted(counts) == [*range(1, 3 * 11 * 8 + 1)]
+
+
+def test_a_busy_writer_does_not_starve_a_typed_increment():
+    """Without turns, the writer on the leader would win every time, and the others would time out."""
+    totals = []
+    finished = []
+
+    async def workload(d, node, random):
+        numbers = d.sub("numbers/", type=int)
+        await d.wait_ready()
+        if d.status().role == "leader":
+            while len(finished) < 2:
+                totals.append(await numbers.increment("k"))
+        else:
+            totals.extend([await numbers.increment("k", timeout=2) for _ in range(3)])
+            finished.append(node)
+
+    simulate(workload, seconds=10, faults=(), check=lambda dicts: not dicts[0].locks())
+    assert len(finished) == 2 and sorted(totals) == [*range(1, len(totals) + 1)]

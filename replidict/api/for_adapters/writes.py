@@ -68,7 +68,7 @@ class DatedWrites:
 
     def _increment(self, waiter: Waiter, key: str, by: int, ttl: float | None) -> Steps[Any]:
         core = self.d._core
-        return core.operations.increment(waiter, key, by, 0, core.seconds(self.timeout), ttl, _now_ms())
+        return core.operations.increment(waiter, key, by, 0, core.seconds(self.timeout), ttl, now_ms=_now_ms())
 
 
 def _dated(ttl: float) -> Modifiers:
