@@ -350,6 +350,15 @@ async def test_keys_that_are_known_together_need_no_query_each(d, body, result):
     assert len(runs) <= 3
 
 
+@pytest.mark.parametrize("call", ["get_many", "delete_many"])
+@in_a_loop
+async def test_a_transaction_that_has_ended_fetches_no_keys(d, call):
+    """Without a copy, the query would raise the `BaseException` that aborts a coroutine's function."""
+    t = await d.aio.transact(lambda t: t)
+    with pytest.raises(ReplidictError, match="has ended"):
+        getattr(t, call)(["b/k"])
+
+
 def test_a_scanned_key_that_is_read_again_is_checked(d):
     """The read has the value of the scan, and the conflict names the key."""
     d["b/k"] = 1
