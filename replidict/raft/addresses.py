@@ -85,7 +85,8 @@ class Addresses:
         for node_id, acknowledged in report.acknowledged.items():
             self._learn_acknowledged(node_id, acknowledged)
         for link in report.links.values():
-            self.found(link.process.node_id, link.address)
+            if link.address:
+                self.found(link.process.node_id, link.address)
 
     def _learn_acknowledged(self, node_id: str, acknowledged: Acknowledged) -> None:
         """Store what a peer says that a member has on disk, if that is more than this node knew. If this

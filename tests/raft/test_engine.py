@@ -197,7 +197,7 @@ def test_who_has_a_leader_believes_no_stranger() -> None:
         foreign_members = MembersAre(1, 10**6, ["n9:7000"], [], {}, [])
         for engine in (leader.node.engine, follower.node.engine):
             before = engine.state.members
-            engine.on_non_member(foreign_members, engine.lineage())
+            engine.on_non_member(foreign_members)
             assert engine.state.members == before
 
         # Without a leader, the follower believes the message, which does not list it as a member.
@@ -207,7 +207,7 @@ def test_who_has_a_leader_believes_no_stranger() -> None:
                 machine.crash()
         until(cluster, lambda: not follower_engine.elections.leader_is_alive(), "it has no leader")
         with pytest.raises(RemovedError):
-            follower_engine.on_non_member(foreign_members, follower_engine.lineage())
+            follower_engine.on_non_member(foreign_members)
 
 
 # -- a single engine --------------------------------------------------------------------------------------------------
@@ -860,7 +860,7 @@ def test_only_a_newer_list_of_the_same_cluster_shows_missed_changes(start: Start
 
 def test_a_stranger_that_may_be_of_another_cluster_changes_no_members(a: Rig) -> None:
     """A node without a leader adopts a stranger's list of members, unless the stranger's roster differs, or it lacks
-    this node's final origin."""
+    this node's final origin. Releases that send no lineage are believed."""
     a.now += TIMEOUT
 
     def is_believed(theirs: msg.Lineage) -> bool:
@@ -872,7 +872,7 @@ def test_a_stranger_that_may_be_of_another_cluster_changes_no_members(a: Rig) ->
     set_origin(a, b"ours", cmd.FINAL_ORIGIN_LEVEL - 1)
     assert is_believed(lineage(b"replaced"))
     set_origin(a, b"ours")
-    assert is_believed(lineage(b"ours"))
+    assert is_believed(lineage(b"ours")) and is_believed(msg.Lineage())
     assert not is_believed(lineage(b""))
     assert not is_believed(lineage(b"theirs", level=1))
     assert not is_believed(with_other_founder(a, lineage(b"ours")))
@@ -897,7 +897,7 @@ def test_a_leader_takes_back_a_forgotten_member_that_calls(start: Start) -> None
     a = start(schema.Members(0, [A, B, C], [], IDS, autopilot=autopilot))
     a.lead()
     a.machine.level = LEVEL
-    a.engine.on_non_member(msgspec.structs.replace(members_are(), node_id="id f", voter_count=3), lineage(b""))
+    a.engine.on_non_member(msgspec.structs.replace(members_are(), node_id="id f", voter_count=3))
     assert a.state.members.standbys == {"f:1"}
 
 
