@@ -50,7 +50,8 @@ class _TaskFactory:
     users = 0
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> asyncio.Task[Any]:
-        if (is_contained := in_handler.get()) is None or not iscoroutine(coroutine):
+        is_contained = in_handler.get()  # None outside a handler, or else a test for the exits that become errors
+        if is_contained is None or not iscoroutine(coroutine):
             return asyncio.Task(coroutine, loop=loop, **options)
         wrapper: Any = _without_exit(coroutine, is_contained)
         wrapper.__qualname__ = coroutine.__qualname__  # for the task's repr

@@ -87,7 +87,7 @@ class Leadership(BaseLeadership):
     async def _acquire(self, waiter: TaskWaiter) -> Held | None:
         """Wait for the lock, however long that takes. Returns None if it can't be requested."""
         try:
-            await waiter.run(waiter.until_loaded(inf))
+            await waiter.run(waiter.until_loaded(seconds=inf))
             return await waiter.run(acquire(waiter, self._core, self._spec, seconds=None))
         except ReplidictError as error:
             self._report_failed_request(error, logger)

@@ -40,11 +40,12 @@ class Listener(BaseListener, AsyncClosing):
         self._watch.close()
         _listeners.discard(self)
 
-    async def _run(self, first: Iterator[Event[Any, Any]]) -> None:
+    async def _run(self, initial_events: Iterator[Event[Any, Any]]) -> None:
+        """Pass `initial_events` to the callback, and then the events of each change, until the watch ends."""
         try:
             await asyncio.sleep(0)  # an eager task would run before the program has got this listener
             with self._listening():
-                await self._report(first)
+                await self._report(initial_events)
                 async for change in self._watch:
                     await self._report(self._events(change))
         finally:

@@ -116,11 +116,11 @@ class Following[V = Any](WaitingIterator[Entry[V]]):
             self._reader = entry_reader(d._core, prefix, after, self._waiter.wake)
         else:
             self._reader = _Placeholder(d._core, prefix, after, self._waiter.wake)
-        self._is_new = after is None  # whether the follower may still begin at the node's newest entry
+        self._may_start_at_newest = after is None  # whether it may skip all entries that the node has at its start
         self._is_entered = False  # whether `async with` or `async for` has begun
         if isinstance(self._reader, RemoteEntryReader | _Placeholder):
             # Once the event loop has run, the program may have appended entries: see `_start`.
-            asyncio.get_running_loop().call_soon(setattr, self, "_is_new", False)
+            asyncio.get_running_loop().call_soon(setattr, self, "_may_start_at_newest", False)
 
     @override
     def __aiter__(self) -> Self:
@@ -139,8 +139,8 @@ class Following[V = Any](WaitingIterator[Entry[V]]):
         It begins at the node's newest entry only if the program has entered it right after `follow`. Otherwise the
         program may have appended entries in between, and must get those too.
         """
-        is_from_now = self._is_new and self._is_entered
-        self._is_new = False
+        is_from_now = self._may_start_at_newest and self._is_entered
+        self._may_start_at_newest = False
         if isinstance(self._reader, _Placeholder):
             await self._waiter.run(self._replace_placeholder(is_from_now))
         if is_from_now and isinstance(self._reader, RemoteEntryReader):
@@ -182,7 +182,7 @@ class Job[V = Any](BaseJob[V]):
     If you forget to await `give_back` or `fail`, the end of the job's `async with` block carries the call out.
     """
 
-    _unawaited: Callable[[Waiter], Steps[None]] | None = None
+    _unawaited_ending: Callable[[Waiter], Steps[None]] | None = None
     """A call of `give_back` or `fail` that has not begun to run. The end of the block then runs it, instead of removing
     a job that the program wanted to keep."""
 
@@ -207,17 +207,17 @@ class Job[V = Any](BaseJob[V]):
     def give_back(self, delay: Seconds = 0.0, count: bool = True) -> Coroutine[Any, Any, None]:
         """Give the job back, so that any worker can take it. See `replidict.Job.give_back`."""
         steps = partial(self._give_back, delay=delay, count=count, error=self._current_error())
-        self._unawaited = steps  # if the program forgets to await this call, `__aexit__` runs the steps
+        self._unawaited_ending = steps  # if the program forgets to await this call, `__aexit__` runs the steps
         return self._give_back_or_fail(steps)
 
     def fail(self, reason: str | BaseException) -> Coroutine[Any, Any, None]:
         """Mark the job as failed, without further attempts. See `replidict.Job.fail`."""
         steps = partial(self._fail, reason=reason)
-        self._unawaited = steps  # if the program forgets to await this call, `__aexit__` runs the steps
+        self._unawaited_ending = steps  # if the program forgets to await this call, `__aexit__` runs the steps
         return self._give_back_or_fail(steps)
 
     async def _give_back_or_fail(self, steps: Callable[[Waiter], Steps[None]]) -> None:
-        self._unawaited = None
+        self._unawaited_ending = None
         await self._driver.run(steps)
 
     async def wait_lost(self, timeout: Seconds | None = None) -> bool:
@@ -236,9 +236,11 @@ class Job[V = Any](BaseJob[V]):
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is not None:
             await self._driver.run(self._give_back_after_error, error)
-        elif self._leave_block(None):
+        elif self._leave_block(error=None):  # True unless the job has been ended, or is left to a transaction
             try:
-                await (self.done() if self._unawaited is None else self._give_back_or_fail(self._unawaited))
+                await (
+                    self.done() if self._unawaited_ending is None else self._give_back_or_fail(self._unawaited_ending)
+                )
             except BaseException as failure:
                 self._fail_after_block(failure)
                 raise

@@ -99,7 +99,7 @@ class ReplidictDCS(AbstractDCS):
         except (ValueError, SecurityError, StorageError) as error:
             raise PatroniFatalException(f"{SECTION}: {error}") from None
         except ReplidictError as error:
-            if self._ctl:
+            if self._ctl:  # the command `patronictl` fails at once, but the daemon tries again at its next call
                 raise DCSError(f"{SECTION}: {error}") from error
             logger.warning("%s: %s", SECTION, error)
 
@@ -222,7 +222,7 @@ class ReplidictDCS(AbstractDCS):
         members = self._members_in(keys)
 
         def leader(revision: int, name: str) -> Leader:
-            return Leader(revision, None, members.get(name) or Member(-1, name, None, {}))
+            return Leader(revision, None, members.get(name) or Member(-1, name, None, {}))  # its key may be gone
 
         values = {key: entry.value for key, entry in keys.items()}
         failsafe = None

@@ -111,13 +111,13 @@ def _node_metric(status: Status) -> Metric:
 
 def _job_metric(queues: dict[str, JobCounts]) -> Metric:
     family = GaugeMetricFamily("replidict_jobs", "Jobs of each queue, by state", labels=["queue", "state"])
-    for prefix, counts in _limited(queues).items():
+    for prefix, counts in _largest_queues(queues).items():
         for state, count in counts._asdict().items():
             family.add_metric([prefix, state], count)
     return family
 
 
-def _limited(queues: dict[str, JobCounts]) -> dict[str, JobCounts]:
+def _largest_queues(queues: dict[str, JobCounts]) -> dict[str, JobCounts]:
     """Return the queues with the most jobs, and one entry for all others."""
     if len(queues) <= MAX_QUEUES:
         return queues
@@ -183,10 +183,11 @@ class Collector(registry.Collector):
             self._quotas = []
 
     def _update_counts(self) -> None:
-        if expects_confirmation(self._dict):
+        """Read the queues and quotas again. If that needs the node, an event loop leaves it to another thread."""
+        if expects_confirmation(self._dict):  # a read that times out now would make a new dict serve stale data
             return
         if copies_everything(self._dict):
-            self._read_counts(0)
+            self._read_counts(timeout=0)
         elif (loop := asyncio._get_running_loop()) is None:
             self._read_counts(QUEUES_TIMEOUT)
         else:

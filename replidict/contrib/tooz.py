@@ -67,17 +67,17 @@ def _as_async_result[**P, Answer](call: Callable[P, Answer]) -> Callable[P, Coor
     take effect in order."""
 
     @functools.wraps(call)
-    def answered(*args: P.args, **named: P.kwargs) -> CoordAsyncResult[Answer]:
+    def call_and_wrap_outcome(*args: P.args, **named: P.kwargs) -> CoordAsyncResult[Answer]:
         future = concurrent.futures.Future[Answer]()
         try:
-            with _translated():
+            with _as_tooz_errors():
                 future.set_result(call(*args, **named))
         except Exception as error:  # noqa: BLE001 -- `CoordAsyncResult.get` raises it
-            reraise_signal()
+            reraise_signal()  # only if a signal handler has raised the error
             future.set_exception(error)
         return CoordinatorResult(future)
 
-    return answered
+    return call_and_wrap_outcome
 
 
 class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
@@ -123,7 +123,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         self._joined: dict[bytes, Capabilities | None] = {}
         self._joining = threading.Lock()
         """Held while memberships change, because `heartbeat` may run in a separate thread."""
-        self._rejoined = True
+        self._members_use_lease = True
         """Whether the memberships are attached to the current lease."""
         self._stopping = False
         self._connecting = threading.Lock()
@@ -151,14 +151,14 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         self._open()
 
     def _open(self) -> None:
-        with _translated():
+        with _as_tooz_errors():
             d = open_dict(path=self._path, **self._arguments)
             try:
                 self._lease: Lease = d.lease(self._ttl)
             except BaseException:
                 d.close()
                 raise
-        self._rejoined = not self._joined
+        self._members_use_lease = not self._joined  # `heartbeat` attaches any earlier memberships to the new lease
         self._dict = d
 
     @property
@@ -201,20 +201,20 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         """
         if self._stopping:  # `stop` waits for tooz's heartbeat thread, which retries until this call succeeds
             return self._ttl
-        with _translated(), self._joining:
+        with _as_tooz_errors(), self._joining:
             d = self._d
             try:
                 self._lease.check()
             except LeaseLost:
                 self._lease = d.lease(self._ttl)
-                self._rejoined = False
-            if not self._rejoined:
+                self._members_use_lease = False
+            if not self._members_use_lease:
                 members = {
                     self._names.member(group_id, self._member_id): capabilities
                     for group_id, capabilities in self._joined.items()
                 }
                 d.set_many(members, lease=self._lease)
-                self._rejoined = True
+                self._members_use_lease = True
         return self._ttl
 
     # -- groups -------------------------------------------------------------------------------------------------------
@@ -342,7 +342,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         for group_id in list(self._hooks_elected_leader):
             if _is_held(self._leading.get(group_id)):
                 continue  # this coordinator is the leader already
-            with _translated():
+            with _as_tooz_errors():
                 lock = self._d.lock(self._names.leader(group_id), ttl=self._ttl, info=_text(self._member_id))
                 is_elected = lock.acquire(blocking=False)
             if is_elected:
@@ -381,7 +381,7 @@ class ReplidictLock(locking.Lock):
             timeout = blocking
         seconds = _lock_timeout(timeout)
         driver = self._driver
-        with _translated():
+        with _as_tooz_errors():
             lock = driver._d.lock(driver._names.lock(self.name), ttl=driver._ttl, shared=shared)
             is_acquired = lock.acquire(timeout=seconds) if blocking else lock.acquire(blocking=False)
         if not is_acquired:
@@ -413,7 +413,7 @@ class ReplidictLock(locking.Lock):
 
     @override
     def break_(self) -> bool:
-        with _translated():
+        with _as_tooz_errors():
             d = self._driver._d
             name = self._driver._names.lock(self.name)
             d.barrier()
@@ -440,7 +440,7 @@ def _is_held(lock: Lock | None) -> bool:
 
 def _release(lock: Lock) -> bool:
     """Release a lock. Returns False if it was lost, or was not held."""
-    with _translated():
+    with _as_tooz_errors():
         try:
             lock.release()
         except LockLost, RuntimeError:
@@ -482,7 +482,7 @@ class _Names:
 
 
 @contextmanager
-def _translated() -> Iterator[None]:
+def _as_tooz_errors() -> Iterator[None]:
     """Convert `replidict` errors to tooz errors."""
     try:
         yield

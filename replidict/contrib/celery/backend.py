@@ -153,6 +153,7 @@ class ReplidictBackend(KeyValueStoreBackend):
         super().mark_as_failure(task_id, exc, traceback, request, *args, **kwargs)
 
     def _store_what_fits(self, task_id: str, meta: Meta, part: BlindWrite | None) -> None:
+        """Like `_store`, but if the state doesn't fit, try again without the task's children and arguments."""
         try:
             self._store(task_id, meta, part)
         except (MessageTooLarge, DictFull) as error:
@@ -186,6 +187,7 @@ class ReplidictBackend(KeyValueStoreBackend):
             if part is not None:
                 part.commit(d)
 
+        # A final state always waits out an outage. With None, other states do so only in a running task.
         self._cluster.call(store, wait_out_outage=True if state in states.READY_STATES else None)
 
     def _commit_unless_succeeded(self, d: Dict, key: str, write: BlindWrite) -> int | None:
@@ -307,6 +309,7 @@ class ReplidictBackend(KeyValueStoreBackend):
     def mark_as_done(
         self, task_id: str, result: Any, request: Any = None, store_result: bool = True, state: str = states.SUCCESS
     ) -> None:
+        """Store a task's result. For a task of a chord, store the chord's part along with it, to save a write."""
         if request and request.chord and request.group and store_result and not request.ignore_result:
             self.store_result(task_id, result, state, request=request, part=self._part(request, state, result))
             self._finish_chord(request)
@@ -315,6 +318,7 @@ class ReplidictBackend(KeyValueStoreBackend):
 
     @override
     def on_chord_part_return(self, request: Any, state: str, result: Any, **kwargs: Any) -> None:
+        """Store a task's result for its chord, or a failure if it doesn't fit. The last part sends the callback."""
         if not (request.id and request.group):
             return
         part = self._part(request, state, result)

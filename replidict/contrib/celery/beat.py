@@ -111,7 +111,7 @@ class Scheduler(beat.Scheduler):
         self._name = f"{socket.gethostname()}:{os.getpid()}:{uuid.uuid4().hex[:8]}"
         self._sender: str | None = None  # the name of the sender, as last seen
         self._renew_at = -math.inf  # by the monotonic clock
-        self._stand_by_until = -math.inf
+        self._broker_backoff_until = -math.inf  # after failing to reach the broker, don't become the sender until then
         self._log_at = -math.inf
         self._checks: dict[str, tuple[ScheduleEntry, float]] = {}  # when to check each entry again, by the wall clock
         self._checked_at = -math.inf  # by the wall clock
@@ -124,7 +124,7 @@ class Scheduler(beat.Scheduler):
     @hiding_credentials
     def setup_schedule(self) -> None:
         with _blaming_the_setting():
-            self._dict = opener(None, self._prefix, self._arguments, None)
+            self._dict = opener(None, self._prefix, self._arguments, linearizable=None)
         self.update_from_dict(self.app.conf.beat_schedule)
         self.install_default_entries(self.schedule)
 
@@ -169,7 +169,7 @@ class Scheduler(beat.Scheduler):
             awaits_new_token = d is None and self._was_connected and callable(self._arguments.get("token"))
             return awaits_new_token or token_has_ended(d)
         if isinstance(error, StorageError):
-            return self._arguments.get("connect") is not None
+            return self._arguments.get("connect") is not None  # a client can connect again, but a member has stopped
         return not isinstance(error, ClosedError | EncodingError)
 
     def _log_outage(self, message: str, error: Exception) -> None:
@@ -181,20 +181,20 @@ class Scheduler(beat.Scheduler):
 
     def _elect(self) -> bool:
         """Become the sender if there is none, or renew this beat's key if that is due. Returns whether this beat is the
-        sender."""
+        sender. A beat that has just failed to reach the broker doesn't try, so that another one can."""
         now = time.monotonic()
-        if now < self._stand_by_until:
+        if now < self._broker_backoff_until:
             return False
         if self._sender == self._name and now < self._renew_at:
             return True
         d = self._dict()
         key = self._prefix + "sender"
-        sender, revision = d.versioned(key, linearizable=True) or (self._name, None)
+        sender, revision = d.versioned(key, linearizable=True) or (self._name, None)  # no key: propose this beat
         if sender == self._name:
             if not d.set_if(key, sender, revision=revision, ttl=LIFETIME * self._ttl):
                 return False
             self._renew_at = now + RENEWAL * self._ttl
-        if sender != self._sender:
+        if sender != self._sender:  # the sender has changed since this beat last looked
             if sender == self._name:
                 self._take_over()
             else:
@@ -203,7 +203,7 @@ class Scheduler(beat.Scheduler):
         return sender == self._name
 
     def _take_over(self) -> None:
-        """Let the records of removed entries expire, and keep all others."""
+        """Begin as the sender. Let the records of entries that are no longer scheduled expire, and keep all others."""
         d = self._dict()
         keys = {self._key(entry) for entry in self.schedule.values()}
         for key, record in d.scan(self._prefix + "runs/", versioned=True):
@@ -338,7 +338,7 @@ class Scheduler(beat.Scheduler):
             except Exception as error:  # noqa: BLE001 -- each transport has its own errors
                 self._log_outage("beat can't reach the broker, so due tasks wait, and another beat may try: %r", error)
                 self._resign()
-                self._stand_by_until = time.monotonic() + LIFETIME * self._ttl
+                self._broker_backoff_until = time.monotonic() + LIFETIME * self._ttl
                 return
             self._send_failed = False
             with _shutdown_delayed():
@@ -472,7 +472,7 @@ def _shutdown_delayed() -> Iterator[None]:
     handlers = {number: handler for number, handler in installed.items() if callable(handler)}
     delayed: list[tuple[int, threading.Timer]] = []
 
-    def finish(frame: FrameType | None = None) -> None:
+    def restore_and_handle(frame: FrameType | None = None) -> None:
         for number, handler in handlers.items():
             signal.signal(number, handler)
         if delayed:
@@ -482,7 +482,7 @@ def _shutdown_delayed() -> Iterator[None]:
 
     def delay(number: int, frame: FrameType | None) -> None:
         if delayed:
-            finish(frame)
+            restore_and_handle(frame)
         else:
             timer = threading.Timer(SHUTDOWN_WAIT, signal_self, (number,))
             delayed.append((number, timer))
@@ -493,4 +493,4 @@ def _shutdown_delayed() -> Iterator[None]:
             signal.signal(number, delay)
         yield
     finally:
-        finish()
+        restore_and_handle()

@@ -53,7 +53,7 @@ class BroadcastListener:
         try:
             self._registration = self._d.register(key, self._pattern, ttl=self._cluster.ttl)
         except (DictFull, DiskFull) as error:
-            if not self._register_at:
+            if not self._register_at:  # warn only of the first failure
                 logger.warning(
                     "this process may miss the broadcasts of %r until there is room: %s", self._exchange, error
                 )

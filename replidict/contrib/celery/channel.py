@@ -169,7 +169,7 @@ class ReplidictChannel(virtual.Channel):
             counts = self._counts(queue)
             if counts.waiting or counts.delayed:
                 return
-        if self._has_jobs(queue):
+        if self._is_job_queue(queue):
             self._cluster.call(delete)
         self._stop_listening(queue)
         self.state.queue_bindings_delete(queue)
@@ -184,7 +184,7 @@ class ReplidictChannel(virtual.Channel):
         self.state.binding_declare(queue, exchange, routing_key, arguments)
         warn_of_unused("the binding argument", arguments or ())
         if self._declared_for_replies == queue:
-            self._declared_for_replies = None  # `rpc://` binds nothing
+            self._declared_for_replies = None  # it only looked like a reply queue of `rpc://`, which binds none
             self._cluster.call(partial(forget_reply_queue, self._cluster, queue))
         if self._is_broadcast(exchange):
             self._unused_arguments.pop(queue, None)  # broadcasts are not stored, so they need no expiry and no limit
@@ -242,7 +242,7 @@ class ReplidictChannel(virtual.Channel):
     def _is_broadcast(self, exchange: str) -> bool:
         return exchange.endswith(".pidbox") or self.typeof(exchange).type == "fanout"
 
-    def _has_jobs(self, queue: str) -> bool:
+    def _is_job_queue(self, queue: str) -> bool:
         """False for a queue that only receives broadcasts."""
         return {self._is_broadcast(each.exchange) for each in self.state.queue_bindings(queue)} != {True}
 
@@ -273,15 +273,17 @@ class ReplidictChannel(virtual.Channel):
 
     @override
     def basic_publish(self, message: Payload, exchange: str, routing_key: str, **kwargs: Any) -> None:
+        """Send a message to the queue `routing_key` if there is no exchange, or else to the exchange's listeners or
+        bound queues. During a known outage, this fails quickly, except for a broadcast such as a worker's event."""
         properties = message["properties"]
         encoding = None if isinstance(message["body"], str) else "base64"
         message["body"], properties["body_encoding"] = self.encode_body(message["body"], encoding)
         properties["delivery_info"].update(exchange=exchange, routing_key=routing_key)
-        if not (exchange and self._is_broadcast(exchange)):  # a worker's events must not wait for a probe
+        if not (exchange and self._is_broadcast(exchange)):  # events must not wait for this check of the cluster
             self._cluster.check_available()
         if not exchange:
             self._put(routing_key, message)
-        elif self._is_broadcast(exchange) or self._has_listeners(exchange):
+        elif self._is_broadcast(exchange) or self._is_undeclared_fanout(exchange):
             self._broadcast(message, exchange, routing_key or "")
         else:
             self._route(message, exchange, routing_key)
@@ -319,19 +321,21 @@ class ReplidictChannel(virtual.Channel):
                     f"the message was queued in {queues[:sent_count]}, but not in {queues[sent_count:]}: {error}"
                 ) from error
 
-    def _has_listeners(self, exchange: str) -> bool:
-        """Whether an exchange that this connection has not declared is a fanout, as for Celery's `Broadcast` queues."""
+    def _is_undeclared_fanout(self, exchange: str) -> bool:
+        """Whether this connection has not declared an exchange, but listeners are registered for it. It is then a
+        fanout, as for Celery's `Broadcast` queues."""
 
-        def look(d: Dict) -> bool:
+        def has_listeners(d: Dict) -> bool:
             d.barrier()
             return bool(d.scan(self._cluster.folder("routes", "listeners", exchange), limit=1))
 
-        return exchange not in self.state.exchanges and self._cluster.call(look)
+        return exchange not in self.state.exchanges and self._cluster.call(has_listeners)
 
     @override
     def _put(self, queue: str, message: Payload, **kwargs: Any) -> None:
+        """Put a message into a queue as a job, or in chunks if it is too large for one value and may be split."""
         self._warn_of_arguments(queue)
-        chain_results = label_chain(message)
+        chain_results = label_chain(message)  # how many results a chain that this message starts will store
         text = json.dumps(message)
         priority = self._get_message_priority(message)
 
@@ -376,7 +380,7 @@ class ReplidictChannel(virtual.Channel):
         self._warn_of_arguments(queue)
         warn_of_unused("the consumer argument", kwargs.get("arguments") or ())
         self._update_listeners(queue)
-        if self._has_jobs(queue):
+        if self._is_job_queue(queue):
             if queue == self._declared_for_replies:
                 self.reply_queues.add(self._prefix(queue))
             else:
@@ -460,7 +464,7 @@ class ReplidictChannel(virtual.Channel):
             return None
 
     def _accept(self, job: Prefetched, queue: str, no_ack: bool) -> Payload | None:
-        """Return a job's message, or None if the job was set aside."""
+        """Return a job's message. Returns None if the job was given back until its ETA, or failed as unreadable."""
         prefetcher = self._ensure_prefetcher()
         try:
             payload = _parse(job.value())
@@ -505,7 +509,7 @@ class ReplidictChannel(virtual.Channel):
         def take(_: Dict) -> Payload:
             if (payload := self._broadcast_for(queue)) is not None:
                 return payload
-            while self._has_jobs(queue):
+            while self._is_job_queue(queue):
                 job = self._ensure_prefetcher().take_now(self._prefix(queue))
                 if job is None:
                     break
@@ -564,6 +568,7 @@ class ReplidictChannel(virtual.Channel):
 
     @override
     def close(self) -> None:
+        """Stop consuming, and give back all unacknowledged jobs. A forked child leaves them to its parent."""
         if not self.closed and self._prefetcher is not None and self._pid == os.getpid():
             for prefix in self._consumed:
                 self._prefetcher.unsubscribe(prefix)

@@ -50,7 +50,7 @@ class Chord:
     def _change(self, values: dict[str, tuple[Any, float | None]], count_change: int) -> None:
         """Store values with their ttls, and add to the count of parts, in one write. Then renew the keys if needed."""
         self._cluster.call(BlindWrite({}, values, {self._count_key: count_change}).commit)
-        self._cluster.call(self._renew_and_check)
+        self._cluster.call(self._is_complete_or_renew)
 
     def adding(self, task_id: str, part: str | bytes) -> BlindWrite:
         """Return the write that stores and counts a part, unless this task has already done that."""
@@ -64,7 +64,7 @@ class Chord:
         def finish(d: Dict) -> None:
             """Under the chord's lock, pass its parts to `send` and delete its keys, unless another worker has."""
             nonlocal is_sent
-            if not self._renew_and_check(d):
+            if not self._is_complete_or_renew(d):
                 return
             lock = d.lock(self._prefix, ttl=self._cluster.ttl)
             if not lock.acquire(timeout=OUTAGE_MAX):
@@ -86,7 +86,7 @@ class Chord:
 
         self._cluster.call(finish, wait_out_outage=True)
 
-    def _renew_and_check(self, d: Dict) -> bool:
+    def _is_complete_or_renew(self, d: Dict) -> bool:
         """Return whether all parts are there. If not, renew the keys once half of their ttl is over. This follows a
         write of the same process, so a plain read is recent enough."""
         lookup = Lookup(d, linearizable=False, timeout=None)

@@ -31,20 +31,20 @@ class EtaLimit:
     def __init__(self, d: Dict) -> None:
         self._d = d
         self._held_by_all = 0
-        self._count_at = 0.0
+        self._recount_at = 0.0
 
     def delay_of(self, payload: dict[str, Any], held: int) -> float:
         """Return how long a message must wait in the queue, or 0 if a consumer with `held` others may keep it."""
         delay = seconds_until_eta(payload)
-        return delay if delay > 0 and (held >= HELD_MAX or self._count() >= HELD_BY_ALL_MAX) else 0.0
+        return delay if delay > 0 and (held >= HELD_MAX or self._count_held_by_all() >= HELD_BY_ALL_MAX) else 0.0
 
-    def _count(self) -> int:
-        if time.monotonic() >= self._count_at:
+    def _count_held_by_all(self) -> int:
+        if time.monotonic() >= self._recount_at:
             try:
                 self._held_by_all = sum(each.running for each in self._d.queues(timeout=COUNT_WITHIN).values())
             except ReplidictError:  # the queue is the safe place, and the consumer will notice a lasting error
                 self._held_by_all = HELD_BY_ALL_MAX
-            self._count_at = time.monotonic() + COUNT_EVERY
+            self._recount_at = time.monotonic() + COUNT_EVERY
         return self._held_by_all
 
 

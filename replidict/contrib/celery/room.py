@@ -123,6 +123,7 @@ def check_room_for_result(d: Dict, size: int, keys: list[str]) -> None:
         return
     d.barrier()  # the size may be out of date
     used = d.status().dict_bytes
+    # Under a full quota that evicts, a result only replaces older ones, so the dict doesn't grow.
     evicting = tuple(each.prefix for each in d.quotas() if each.evict and each.used_bytes + size > each.max_bytes)
     growth = sum(size for key in keys if not key.startswith(evicting))
     if growth and used + growth > LARGE_RESULT_SHARE * limit:
@@ -147,7 +148,7 @@ class RoomCheck:
             return
         status = d.status()
         limit = status.max_dict_bytes or 0
-        most_needed = RESULTS_SHARE * limit
+        most_needed = RESULTS_SHARE * limit  # an upper bound on the reserve, so that most calls need no exact check
         if limit and chain_results:  # at worst, the dict holds nothing but such chains
             most_needed = max(most_needed, status.dict_bytes / size * chain_results * SMALL_RESULT)
         if limit and status.dict_bytes + most_needed > SENDER_SHARE * limit:
@@ -162,8 +163,9 @@ class RoomCheck:
         self._bytes_until_check = limit // CHECKS_PER_LIMIT
 
     def _has_room(self, d: Dict, used: int, limit: int, size: int, starts_chain: bool) -> bool:
-        """Whether the caller may send a message of this size."""
-        if is_in_task() and not current_task.request.children:
+        """Whether a message of `size` bytes leaves room for results, if the dict has `used` of its `limit` bytes.
+        There must be room either for the full reserve, or for what the tasks that are queued now will write."""
+        if is_in_task() and not current_task.request.children:  # a task's first message only replaces its own
             return used <= NEXT_STEP_SHARE * limit
         free = (TASK_SHARE if is_in_task() else SENDER_SHARE) * limit - used
         if starts_chain:

@@ -99,7 +99,7 @@ class ClusterAccess:
             raise ValueError(f"ttl={self.ttl:g}: must be a number of seconds from 1 to 3600")
         copied_prefixes = prefixes_to_copy(settings.get("copy", False))
         settings["copy"] = copied_prefixes is None or [*copied_prefixes, self.folder("routes")]
-        self._opener = opener(None, self.prefix, settings, None)
+        self._opener = opener(None, self.prefix, settings, linearizable=None)
         self._was_open = False  # whether the credentials have ever worked
         self._timeout: float = settings.get("timeout", 10.0)
         self._retrying = threading.local()  # `until` says how long a thread's calls count as further attempts
@@ -178,7 +178,7 @@ class ClusterAccess:
                 self._probing_pid = None
         else:
             time.sleep(PROBE_WAIT)
-            if self._outage_until:
+            if self._outage_until:  # the probing thread resets it if it succeeds
                 raise ClusterUnavailable(f"the cluster is still unavailable after this error: {self._outage_cause}")
 
     def send_once(self, send: Callable[[Dict], object], task_id: str | None) -> None:
@@ -198,7 +198,7 @@ class ClusterAccess:
                 ) from error
 
         self.call(attempt)
-        self._retrying.until = 0
+        self._retrying.until = 0  # after a success, this thread's calls get their full timeout again
 
     def is_temporary(self, error: ReplidictError, d: Dict | None) -> bool:
         """Whether it makes sense to wait, and to repeat a call. `d` is its dict, or None if opening has failed."""

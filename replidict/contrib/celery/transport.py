@@ -187,6 +187,7 @@ class ReplidictTransport(virtual.Transport):
                 each.close()
 
     def _on_wake(self, readable: socket.socket) -> None:
+        """Deliver messages in the event loop. After `TURN` seconds, leave the rest for its next iteration."""
         with suppress(BlockingIOError):
             readable.recv(4096)
         self._woken.clear()

@@ -52,8 +52,8 @@ class StateWait:
             try:
                 d = self._cluster.open()
                 yield from self._new_states(d)
-            except HistoryLost:
-                self._pause(0)
+            except HistoryLost:  # check the deadline, and then read and watch anew
+                self._pause(seconds=0)
             except ReplidictError as error:
                 if not self._cluster.is_temporary(error, d):
                     raise self._cluster.convert(error) from None
