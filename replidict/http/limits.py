@@ -51,7 +51,7 @@ class Bodies:
         if content_length.isdigit() and int(content_length) > self._max_bytes:
             raise self._too_large()
         held_bytes = 0
-        token_id = acting_for.get()
+        token_id = acting_for.get()  # the request's access token, if it has one
         try:
             chunks: list[bytes] = []
             try:

@@ -71,6 +71,7 @@ class RequestMetrics:
         return family
 
     def _histogram(self) -> Metric:
+        """Return the durations of requests as a Prometheus histogram, by method and route."""
         meaning = "Time from the headers of a request to the end of its response"
         family = HistogramMetricFamily("replidict_http_request_seconds", meaning, labels=["method", "route"])
         bounds = [floatToGoString(bound) for bound in BUCKETS]  # type: ignore[no-untyped-call]

@@ -21,8 +21,8 @@ SHUTDOWN_SECONDS = 20.0
 LAST_LINE_SECONDS = 2.0
 """How long a last log line may take."""
 
-FORCED = 1
-"""The exit status if the node could not be closed in time."""
+FAILURE_STATUS = 1
+"""The exit status if the node has failed, or could not be closed in time."""
 
 
 class ShutdownDeadline:
@@ -34,9 +34,9 @@ class ShutdownDeadline:
         self._signals = signals
         self._receiver, self._sender = socket.socketpair()
         self._sender.setblocking(False)
-        self._closed = Latch()
-        self._left = Latch()
-        self._status = FORCED
+        self._node_is_closed = Latch()
+        self._block_is_left = Latch()
+        self._exit_status = FAILURE_STATUS
 
     def __enter__(self) -> Self:
         self._previous = signal.set_wakeup_fd(self._sender.fileno())
@@ -45,8 +45,8 @@ class ShutdownDeadline:
 
     def __exit__(self, *exception: object) -> None:
         signal.set_wakeup_fd(self._previous)
-        self._left.set()
-        self._closed.set()
+        self._block_is_left.set()
+        self._node_is_closed.set()
         self._sender.close()
 
     def begin(self) -> None:
@@ -54,11 +54,11 @@ class ShutdownDeadline:
         with suppress(OSError):  # the block has been left
             self._sender.send(bytes([signal.SIGTERM]))
 
-    def node_closed(self, status: int) -> None:
+    def node_closed(self, exit_status: int) -> None:
         """Note that the node is closed, and only the last log lines remain. If they block, exit with this status."""
-        self._status = status
+        self._exit_status = exit_status
         self.begin()
-        self._closed.set()
+        self._node_is_closed.set()
 
     def _watch(self) -> None:
         """In a thread, wait for a stop signal, and end the process if the shutdown then misses its deadline."""
@@ -66,13 +66,13 @@ class ShutdownDeadline:
         with self._receiver:
             while (signal_byte := self._receiver.recv(1)) and signal_byte[0] not in self._signals:
                 pass
-        if not self._closed.wait(SHUTDOWN_SECONDS):  # the node was not closed in time
+        if not self._node_is_closed.wait(SHUTDOWN_SECONDS):  # the node was not closed in time
             # Use neither `logging` nor `sys.stderr`: a blocked thread may hold their locks.
             line = f"{self._name}: the shutdown has not finished within {SHUTDOWN_SECONDS:g} s: exiting at once\n"
             # The write itself may block, for instance on a full pipe, so it gets its own thread.
             writer = threading.Thread(target=os.write, args=(2, line.encode(errors="replace")), daemon=True)
             writer.start()
             writer.join(LAST_LINE_SECONDS)
-            os._exit(FORCED)
-        if not self._left.wait(LAST_LINE_SECONDS):  # the node is closed, but the last log lines block the main thread
-            os._exit(self._status)
+            os._exit(FAILURE_STATUS)
+        if not self._block_is_left.wait(LAST_LINE_SECONDS):  # the last log lines block the main thread
+            os._exit(self._exit_status)

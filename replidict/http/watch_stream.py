@@ -122,7 +122,7 @@ class Watches:
                     elif watch.revision != last_id:
                         yield f":\nid: {watch.revision}\n\n"  # a heartbeat that tells the client where to resume
                     else:
-                        yield ":\n\n"
+                        yield ":\n\n"  # a plain heartbeat: clients ignore a line that begins with a colon
                     last_id = watch.revision
         except EncodingError as error:
             yield f"event: error\ndata: {json.dumps(str(error))}\n\n"

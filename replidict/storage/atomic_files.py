@@ -45,10 +45,11 @@ def new_file(path: str | os.PathLike[str]) -> Iterator[tuple[Path, Path]]:
 
 
 def _target(path: str | os.PathLike[str]) -> Path:
+    """Return the absolute path of a file to create. Raises `ValueError` if `path` is no path, or has no name."""
     try:
         target = expand_home(path)
     except TypeError:
-        target = Path()
+        target = Path()  # it has no name, so it is refused below
     if not target.name:
         raise ValueError(
             f"path={os.fspath(path) if isinstance(path, Path) else path!r}: must be the path of a file to be made"

@@ -109,7 +109,7 @@ def connect(
         db.file = file
         on_failure.callback(db.close)
         if has_wal:
-            db.keep_wal(True)
+            db.keep_wal(True)  # if a check fails, closing must not run a checkpoint
             check_format(schema.format_of(db), file)  # the log may contain a later format than the database
         _configure(db, file, durability)
         check_inside(db, file)
@@ -118,11 +118,11 @@ def connect(
 
         # Begin with an empty write-ahead log, so that a power cut can tear at most its last transaction.
         forget_size(file)
-        emptied = _empty_wal(db, file)
+        is_wal_empty = _empty_wal(db, file)
         db.keep_wal(False)
-        if emptied and convert_to_auto_vacuum(db, file):
+        if is_wal_empty and convert_to_auto_vacuum(db, file):
             return connect(file, durability)  # the file was replaced, and `db` is closed
-        _take_charge_of_wal(db, synced=durability == "fsync", is_empty=emptied, had_frames=has_wal)
+        _take_charge_of_wal(db, synced=durability == "fsync", is_empty=is_wal_empty, had_frames=has_wal)
         db.execute(f"PRAGMA busy_timeout = {round(BUSY_TIMEOUT * 1000)}")
         on_failure.pop_all()
     return db

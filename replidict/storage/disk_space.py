@@ -194,17 +194,17 @@ class Forecast:
     hours."""
 
     def __init__(self) -> None:
-        self._hours: deque[tuple[float, int]] = deque()  # (time, free bytes) for each hour of the last day
+        self._hourly_samples: deque[tuple[float, int]] = deque()  # (time, free bytes) for each hour of the last day
         self._silent_until = -inf
 
     def warning(self, now: float, room: int) -> str | None:
         """Return a warning if it is time to log one, or None. `now` is the time in seconds, and `room` is how many
         more bytes of values can be stored."""
-        if not self._hours or now >= self._hours[-1][0] + DAY / 24:
-            self._hours.append((now, room))
-        while len(self._hours) > 1 and self._hours[1][0] <= now - DAY:
-            self._hours.popleft()
-        since, room_then = self._hours[0]
+        if not self._hourly_samples or now >= self._hourly_samples[-1][0] + DAY / 24:
+            self._hourly_samples.append((now, room))
+        while len(self._hourly_samples) > 1 and self._hourly_samples[1][0] <= now - DAY:
+            self._hourly_samples.popleft()
+        since, room_then = self._hourly_samples[0]
         filled = room_then - room if now - since >= DAY else 0  # bytes in the last day
         lasts_a_week = room > 0 and room >= 7 * filled
         if now < self._silent_until or lasts_a_week:
@@ -318,7 +318,7 @@ def ballast_size(directory: Path) -> int:
 
 def resize_ballast(directory: Path, wanted: int) -> int:
     """Make the ballast hold about `wanted` bytes, or as many as the disk has. Returns how many it holds."""
-    wanted += -wanted % BALLAST_STEP
+    wanted += -wanted % BALLAST_STEP  # round up
     current = ballast_size(directory)
     if wanted <= current <= 2 * wanted:
         return current

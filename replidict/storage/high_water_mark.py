@@ -93,7 +93,7 @@ class HighWaterMark:
         """Return a message that describes the problem if the database is behind the mark, or None if it is not."""
         if term < self._term:
             return f"its term is {term}, but this node has already acknowledged term {self._term}"
-        if term == self._term and self._vote not in (0, fingerprint(voted_for)):
+        if term == self._term and self._vote not in (0, fingerprint(voted_for)):  # 0: the mark has no vote
             return f"the vote that this node gave in term {term} is not in it"
         # Truncating the log shortens it legitimately, so lengths are compared only for the same number of `cuts`.
         if cuts < self._cuts or (cuts == self._cuts and last_index < self._last_index):

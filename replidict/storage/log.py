@@ -82,7 +82,7 @@ class CachedLog:
             return self.start.term
         if index < self.start.index or index > self.last_index:
             return None
-        return self._read(index, index, 0)[0].term
+        return self._read(index, index, 0)[0].term  # it is no longer in memory, so read it from SQLite
 
     def bytes_after(self, index: int) -> int:
         """Return the size of the entries after `index`, which must not be above `last_index`."""
@@ -258,14 +258,14 @@ def load_log(
     committed = 0
     expected = start.index + 1
     last_term = start.term
-    for index, term, command, known in checked(log_rows(db, file_format, expected), log_crc, "log entry {}"):
+    for index, term, command, commit_index in checked(log_rows(db, file_format, expected), log_crc, "log entry {}"):
         if index != expected:
             raise Damage(f"log entry {expected} is missing (the next one is {index})")
         if term < last_term:
             raise Damage(f"log entry {index} has term {term}, below its predecessor's {last_term}")
         last_term = term
         expected += 1
-        committed = max(committed, known)
+        committed = max(committed, commit_index)
         sizes.append(len(command))
         if index > applied:
             tail.append(Entry(index, term, command))

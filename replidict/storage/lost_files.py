@@ -39,6 +39,9 @@ lazy from replidict.runtime.poller import POLL_EVENT_TYPE, Poller  # the command
 RECENT_NS = 20_000_000
 """A change time is not trusted until it is this old, in nanoseconds (rule 2). Linux rounds it to at most 10 ms."""
 
+NO_INODE = (0, 0)
+"""What `inode_of` returns for a path that doesn't exist."""
+
 ANSWER_WITHIN = 1.0
 """How long a process waits for the node that has its path open, in seconds (rule 3)."""
 
@@ -65,33 +68,35 @@ class OpenFiles:
         self._were_lost = False
 
     def check_quickly(self) -> None:
-        """Like `check`, but with one system call if the directory has not changed, and one more for a link."""
+        """Call `check`, unless the directory is unchanged since the last check (rule 1) and its link, if any, doesn't
+        lead to another directory (rule 4). That takes one system call, and one more for a link."""
         try:
             status = os.stat(self._directory)
         except OSError:
-            self.check()
+            self.check()  # it tells a directory that is gone from one that can't be examined
             return
         current = status.st_dev, status.st_ino, status.st_ctime_ns
-        leads_elsewhere = self._link is not None and inode_of(self._link.given) not in (current[:2], (0, 0))
+        # The link may be deleted. But if it exists, it must lead to the directory's device and inode.
+        leads_elsewhere = self._link is not None and inode_of(self._link.given) not in (current[:2], NO_INODE)
         if current != self._checked or leads_elsewhere:
             is_too_recent = abs(time.time_ns() - status.st_ctime_ns) < RECENT_NS
             self.check()
-            self._checked = None if is_too_recent else current  # times are rounded, so another change may not show
+            self._checked = None if is_too_recent else current  # None: check again next time (rule 2)
 
     def check(self) -> None:
         """Raise `FilesLostError` if the directory, the database or the write-ahead log is no longer at its path. Raises
         `FilesMovedError` if they have only moved behind their link (rule 4)."""
-        loss = self._loss_at(Path(self._directory))
+        what_was_lost = self._loss_at(Path(self._directory))
         if self._link is not None:
-            behind_link = self._link.resolved()
-            is_at_link = self._loss_at(behind_link) is None  # also if the system refuses to follow the link
-            if loss and is_at_link and surely_exists(behind_link) and not self._were_lost:
+            link_target = self._link.resolved()
+            are_files_behind_link = self._loss_at(link_target) is None  # also if the link can't be followed
+            if what_was_lost and are_files_behind_link and surely_exists(link_target) and not self._were_lost:
                 raise FilesMovedError(f"the directory behind {self._link.given} has moved. No data is lost")
-            if not loss and not is_at_link:
-                loss = f"{self._link.given} was replaced"
-        if loss:
+            if not what_was_lost and not are_files_behind_link:
+                what_was_lost = f"{self._link.given} was replaced"
+        if what_was_lost:
             self._were_lost = True
-            raise _lost(loss)
+            raise _lost(what_was_lost)
 
     def _loss_at(self, directory: Path) -> str | None:
         """Say which of the open files is not in this directory, or return None if all are."""

@@ -386,7 +386,7 @@ def _read_configurations(
 def _read_level(db: sqlite3.Connection, committed: int) -> int:
     """Return the cluster's feature level, according to the state table and the committed entries in the log."""
     if db.execute("SELECT 1 FROM sqlite_master WHERE name = 'kept'").fetchone() is None:
-        return 1
+        return 1  # only a file in the first format lacks the table of system rows
     rows = db.execute("SELECT data FROM kept WHERE name = 'level'")
     levels = [1, *(msgspec.msgpack.decode(data, type=int) for (data,) in rows)]
     for index, command in _intact_commands(db, "idx <= ?", committed):

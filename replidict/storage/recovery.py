@@ -105,6 +105,7 @@ class Survivors:
         return self._unusable_disk() or self._mismatched_disk() or self._unsuitable_log()
 
     def _unusable_disk(self) -> ReplidictError | None:
+        """Return an error if a disk is damaged, empty or a refused copy, or if the chosen one was superseded."""
         for node in self.nodes:
             if node.damage is not None:
                 return StorageError(node.damage)

@@ -102,7 +102,7 @@ class Members(msgspec.Struct, frozen=True, array_like=True):
         if node.node_id in self.node_ids.values():
             return False
         is_member = node.address in (*self.voters, *self.learners)
-        if self.autopilot is None:
+        if self.autopilot is None:  # the cluster doesn't use `discover=`, so the address identifies the node
             return not is_member
         if is_member and node.address not in self.node_ids:
             return False  # the configuration has no id for this address, so the member may be this node

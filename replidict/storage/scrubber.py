@@ -150,26 +150,26 @@ class Scrubber:
             return False
         if self._db is None:
             self._store.file.check_files()  # don't open another file that has taken its place
-        if self._check_index == 0 and self._file_steps is None:
+        if self._check_index == 0 and self._file_steps is None:  # the first check of a pass has not begun
             self._pass_began = now
         self._piece_bytes = 0
         self._piece_deadline = now + PIECE_SECONDS
         with self._store.file.errors("read"):
             try:
-                has_ended = self._read_piece()
+                has_ended_pass = self._read_piece()
             except (sqlite3.OperationalError, MemoryError) as error:
                 if isinstance(error, sqlite3.Error) and sqlite_code(error) not in _LATER:
                     raise
-                has_ended = False  # the failure is temporary, so the next step tries again
+                has_ended_pass = False  # the failure is temporary, so the next step tries again
         self.bytes += self._piece_bytes
         pause_for_rate = max(self._piece_bytes, 1024) / self._rate
         pause_for_share = (self._clock() - now) / SHARE
         self._due = now + max(pause_for_rate, pause_for_share)
-        if has_ended:
+        if has_ended_pass:
             self.passes += 1
             self.ended = now
             self._due = max(self._due, self._pass_began + PASS_INTERVAL)
-        return has_ended
+        return has_ended_pass
 
     def _read_piece(self) -> bool:
         """Continue the checks for up to `PIECE_BYTES` or `PIECE_SECONDS`. Returns whether the whole file is done."""
@@ -292,9 +292,9 @@ class Scrubber:
         """Check the next records of the journal. They are not decoded, because the node has their content in memory."""
         if not self._store.journal.rows:
             return True
-        self._stop_at = self._stop_at or self._store.journal.end
+        self._stop_at = self._stop_at or self._store.journal.end  # records that are added meanwhile are left out
         rows, all_read = self._read_rows(journal.records(db, after=self._last_row or 0))
-        self._count_rows(rows, all_read, None, "record")
+        self._count_rows(rows, all_read, expected=None, what="record")
         return all_read or self._last_row >= self._stop_at
 
     def _check_state(self, db: sqlite3.Connection) -> bool:
@@ -434,7 +434,7 @@ class Shrinker:
         if now < self._due and not self._has_new_leftover():
             return
         store = self._store
-        is_idle = store.file.commits == self._commits
+        is_idle = store.file.commits == self._commits  # nothing was committed since the last step
         if now >= self._check_at:
             self._plan_shrinking(now, is_idle)
         if self._surplus_pages <= 0:

@@ -405,6 +405,7 @@ def _remove_unless_used(index: Path) -> None:
 
 
 def _uri_of_copy(file: Path, cleanup: ExitStack) -> str:
+    """Return the URI of a temporary copy of the file and its log, which `cleanup` removes. Raises `StorageError`."""
     try:
         copied = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="replidict-"))) / file.name
         _copy_readable(file, copied)
@@ -546,7 +547,7 @@ class WriteAheadLog:
         end = HEADER_BYTES + frames * (FRAME_HEADER_BYTES + self._page_bytes)
         if self._zeroed_until >= end + LOOK_EVERY // 2:
             return
-        start = max(self._zeroed_until, end + -end % _ZEROS)
+        start = max(self._zeroed_until, end + -end % _ZEROS)  # `end` is rounded up to a whole block
         self._zeroed_until = start + LOOK_EVERY
         zeros = bytes(_ZEROS)
         with ignoring(OSError):  # commits are only slower without the zeros
@@ -620,10 +621,10 @@ class WriteAheadLog:
         chain = _Chain(read(self._log.fileno(), HEADER_BYTES, 0))
         if not chain.has_header or chain.salts != salts:
             raise schema.Damage(f"the header of {wal_of(self._file).name} is damaged")
-        for first in range(0, frames, _VERIFY_FRAMES):
-            count = min(_VERIFY_FRAMES, frames - first)
-            data = read(self._log.fileno(), count * chain.frame_bytes, HEADER_BYTES + first * chain.frame_bytes)
-            self._verify_chunk(chain, data, first, count)
+        for first_frame in range(0, frames, _VERIFY_FRAMES):
+            count = min(_VERIFY_FRAMES, frames - first_frame)
+            data = read(self._log.fileno(), count * chain.frame_bytes, HEADER_BYTES + first_frame * chain.frame_bytes)
+            self._verify_chunk(chain, data, first_frame, count)
             yield len(data)
             _, current_salts = self._committed()
             if current_salts != salts:  # the log has started over
@@ -638,7 +639,7 @@ class WriteAheadLog:
             return
         for number in range(count):
             frame = data[number * frame_bytes : (number + 1) * frame_bytes]
-            if frame[8:16] != chain.salts or not chain.verify(frame):
+            if frame[8:16] != chain.salts or not chain.verify(frame):  # its salts or its checksum are wrong
                 raise schema.Damage(f"{wal_of(self._file).name} is damaged in frame {first + number + 1}")
         self._verified_crcs[first] = crc
 

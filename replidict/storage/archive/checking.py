@@ -32,7 +32,7 @@ def check_archive(source: Contents, progress: Progress) -> CheckedArchive:
     for done, check in enumerate(checks, 1):
         with _collecting_damage(damage):
             check()
-        progress(done / len(checks) / 2)
+        progress(done / len(checks) / 2)  # the replay below is the other half
     latest = None
     with _collecting_damage(damage):
         source.refuse_overlap()

@@ -97,11 +97,11 @@ def listing(names: Iterable[str]) -> Files:
             first = int(match[1])
             last_or_revision = int(match[2])
             seconds = parse_time(match[3])
-            if match[4] == "db":
+            if match[4] == "db":  # the extension
                 files.snapshots.append(SnapshotFile(name, first, last_or_revision, seconds))
             else:
                 files.segments.append(SegmentFile(name, first, last_or_revision, seconds))
-    files.snapshots.sort(key=lambda file: file[1:])
+    files.snapshots.sort(key=lambda file: file[1:])  # by all fields but the name, so by log index first
     files.segments.sort(key=lambda file: file[1:])
     return files
 
@@ -165,7 +165,7 @@ def read_segment(
         raise StorageError(f"{where}: damaged, or written by a newer release: it lacks the header of a log segment")
     if not is_intact(content):
         raise StorageError(f"{where}: damaged: its checksum is wrong")
-    after_checksum = content[len(MAGIC) + 4 :]
+    after_checksum = content[len(MAGIC) + 4 :]  # a checksum of 4 bytes follows `MAGIC`
     is_compressed = after_checksum[:1] == _COMPRESSED
     body = after_checksum[1:]
     stream = zlib.decompressobj()

@@ -76,7 +76,7 @@ def _read_lines() -> Iterator[HostLine]:
     """Yield the lines of all `FILES` that exist, except comments and empty lines."""
     for name in FILES:
         file = Path(os.path.expanduser(os.path.expandvars(name)))
-        if not file.is_absolute():
+        if not file.is_absolute():  # its ~ or variable could not be expanded
             continue
         for number, line in enumerate(_text_of(file).split("\n"), 1):
             fields = line.split()
@@ -191,6 +191,7 @@ def _authority_of(key: paramiko.PKey, host: str) -> str | None:
 
 
 def _is_valid_for(certificate: serialization.SSHCertificate, host: str) -> bool:
+    """Whether a certificate is a current one for this host, without critical options. Its signature is not checked."""
     principals = [each.decode(errors="replace") for each in certificate.valid_principals]
     names_host = not principals or any(_matches(host, each) for each in principals)  # none stands for any host
     return (

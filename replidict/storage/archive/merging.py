@@ -80,9 +80,9 @@ class SegmentMerger:
         if not small_files:
             return
         entries: list[Entry] = []
-        for file in small_files:
+        for file in small_files:  # newest first
             file_entries = read_entries(self._origin, file.first - 1, file.last, inf)
-            if len(file_entries) <= file.last - file.first:  # this node no longer has all of them
+            if len(file_entries) <= file.last - file.first:  # this node no longer has all of them, so download them
                 with self._own.request(SMALL_FILE_BYTES):
                     file_entries = read_segment(part, file)
             if entries:

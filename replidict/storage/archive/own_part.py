@@ -161,8 +161,8 @@ class OwnPart:
             )  # fmt: skip
         self._newer_parts = newer_parts
         # A snapshot only helps once this node's clock is past the beginning of the newest part.
-        newest = max(parts, default=own_part)
-        is_late_enough = newest.number > own_part.number and self._now() >= parts[newest].overlaps_from
+        newest_part = max(parts, default=own_part)
+        is_late_enough = newest_part.number > own_part.number and self._now() >= parts[newest_part].overlaps_from
         self.seems_replaced = is_late_enough and own_part not in rivals(parts)
 
     def _warn_of_hidden_writes(self, part: Part, content: PartContent) -> None:

@@ -54,6 +54,7 @@ class Pruner:
         self._remove(part, expired_names(self._own.files, oldest_needed_index), on_timeout)
 
     def _remove(self, part: ArchivePlace, names: list[str], on_timeout: Callable[[], None]) -> None:
+        """Delete these files. If that takes too long, leave the rest, and call `on_timeout`."""
         deadline = clock() + max(self._options.archive_interval / 2, 1.0)
         for name in names:
             with self._own.request():

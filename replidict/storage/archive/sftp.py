@@ -92,10 +92,11 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
         super().__init__(host, tripwire_for_unchecked_host_key=True, **options)
 
     def _connect(self) -> None:
+        """Connect to the server, check its host key, and open an SFTP session. fsspec's constructor calls this."""
         options = {"timeout": TIMEOUT} | self.ssh_kwargs
         options["timeout"] = parse_duration(str(options["timeout"]))
         options.pop("use_listings_cache", None)  # paramiko would refuse it
-        del options["tripwire_for_unchecked_host_key"]
+        del options["tripwire_for_unchecked_host_key"]  # `__init__` adds it, so that no other code can connect
         self._server = (self.host, int(options["port"]))
         self.client = paramiko.SSHClient()
         self.close = weakref.finalize(self, self.client.close)

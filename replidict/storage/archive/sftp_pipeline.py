@@ -227,6 +227,7 @@ class Pipeline:
         return self._answers.pop(request_id)
 
     def _receive(self, count: int) -> bytes:
+        """Read exactly `count` bytes from the server. Raises `EOFError` if the connection ends first."""
         received = b""
         while len(received) < count:
             more = self._channel.recv(count - len(received))
@@ -274,6 +275,7 @@ def _size_in(answer: _Answer) -> int:
 
 
 def _parse_names(fields: paramiko.Message) -> Iterator[tuple[str, Attributes]]:
+    """Yield the name and the attributes of each file or folder in the server's answer to `READDIR`."""
     for _ in range(fields.get_int()):
         encoded_name = fields.get_string()
         fields.get_string()  # the line that `ls -l` would print
@@ -290,6 +292,7 @@ def _parse_names(fields: paramiko.Message) -> Iterator[tuple[str, Attributes]]:
 
 
 def _parse_attributes(fields: paramiko.Message) -> Attributes:
+    """Read a file's attributes from an SFTP packet. Their flags say which of the optional fields follow."""
     flags = fields.get_int()
     size = fields.get_int64() if flags & paramiko.SFTPAttributes.FLAG_SIZE else 0
     if flags & paramiko.SFTPAttributes.FLAG_UIDGID:

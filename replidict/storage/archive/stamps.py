@@ -73,24 +73,25 @@ class Stamper:
         """Return the command to append to the log: with a stamp if it is the first write of a second or a term."""
         if not cmd.changes_state(command):
             return command
-        if command[0] > _LONGEST_HEADER:  # drop any elements that its sender has added: they could pass for a stamp
+        # The first byte counts a command's elements. Drop any that its sender has added: they could pass for a stamp.
+        if command[0] > _LONGEST_HEADER:
             command = cmd.encode(cmd.decode(command))
         now = self._wall_clock()
-        previous = self._last_write_at
+        previous_write_at = self._last_write_at
         self._last_write_at = now
-        is_same_second = previous <= now < self._second_began + 1
+        is_same_second = previous_write_at <= now < self._second_began + 1
         if is_same_second and term == self._term:
             return command
         cluster_ms = self._cluster_ms()
-        unadjusted = 0.0
+        unadjusted_time = 0.0
         if term != self._term:
-            previous = 0.0  # unknown, because another leader may have appended the previous write
+            previous_write_at = 0.0  # unknown, because another leader may have appended the previous write
         else:
             expected = self._last_stamp.time + (cluster_ms - self._last_stamp.cluster_ms) / 1000
-            was_set_back = now < previous or now < expected - SET_BACK
+            was_set_back = now < previous_write_at or now < expected - SET_BACK
             if was_set_back:
-                unadjusted = max(previous, expected)
+                unadjusted_time = max(previous_write_at, expected)
         self._term = term
         self._second_began = floor(now)
-        self._last_stamp = Stamp(now, previous, unadjusted, cluster_ms)
+        self._last_stamp = Stamp(now, previous_write_at, unadjusted_time, cluster_ms)
         return stamped(command, self._last_stamp)

@@ -53,20 +53,20 @@ def segments_around(segments: list[SegmentFile], seconds: float, now: float) -> 
 
     # Begin with the latest segment before that time. Of several with the same time, take the last.
     first = 0
-    for at, file in enumerate(stamped):
+    for position, file in enumerate(stamped):
         if file.time > seconds:
             break
         if file.time >= stamped[first].time:
-            first = at
+            first = position
 
     # End `LOOK_AHEAD` segments after the last one that may be from before that time, or that shows a wrong clock.
     last = first
     latest_time = 0
-    for at, file in enumerate(stamped):
+    for position, file in enumerate(stamped):
         latest_time = max(latest_time, file.time)
         has_wrong_clock = file.time < latest_time - TOLERANCE or is_impossible(file.time, now)
         if file.time <= seconds + TOLERANCE or has_wrong_clock:
-            last = at
+            last = position
     return stamped[first : last + 1 + LOOK_AHEAD]
 
 
@@ -171,12 +171,12 @@ def _bounds(stamps: list[Stamped], trusted: set[int], now: float) -> Iterator[tu
         yield min(earliest, latest), latest
 
 
-def _end_before(stamps: list[Stamped], cut: int, seconds: float, last: int) -> int:
-    """Return the index before the stamp at the position `cut`. The writes of the previous stamp are left out as well
-    if they were made in the same second as the time, and may be later."""
+def _end_before(stamps: list[Stamped], cut: int, seconds: float, last_index: int) -> int:
+    """Return the log index before the stamp at the position `cut`, or `last_index` if there is none. The writes of the
+    previous stamp are left out as well if they were made in the same second as the time, and may be later."""
     following = stamps[cut] if cut < len(stamps) else None
     is_same_second = cut > 0 and floor(stamps[cut - 1].stamp.time) == floor(seconds)
     last_write_is_in_time = following is not None and 0 < following.stamp.previous <= seconds
     if is_same_second and not last_write_is_in_time:
         return stamps[cut - 1].entry - 1
-    return last if following is None else following.entry - 1
+    return last_index if following is None else following.entry - 1

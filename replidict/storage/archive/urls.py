@@ -322,6 +322,7 @@ def _aws_settings() -> object:
 
 
 def _import_driver(protocol: str, name: str) -> None:
+    """Import fsspec's driver for a protocol, or raise an error that says what is wrong. `name` is the archive's."""
     packages = " ".join(["fsspec", *([_PACKAGES[protocol]] if protocol in _PACKAGES else [])])
     try:
         import fsspec
@@ -375,6 +376,7 @@ class RemoteFolder(ArchivePlace):
 
     @override
     def sizes(self) -> dict[str, int]:
+        """Return the size of each file in this folder and its subfolders, by relative path."""
         sizes: dict[str, int] = {}
         for name, size in self._list():
             if size is None:
@@ -404,6 +406,7 @@ class RemoteFolder(ArchivePlace):
 
     @override
     def write(self, name: str, content: bytes | Path) -> None:
+        """Upload these bytes, or this file. Except in an object store, it has a temporary name until it is whole."""
         upload_name = name
         try:
             with self._system.opened() as (files, root):

@@ -37,6 +37,7 @@ class ValueFile:
         return Item(key, value, revision, position)
 
     def _append(self, value: bytes) -> bool:
+        """Append a value to the file, which is created if necessary. Returns False if that fails, or it is too full."""
         try:
             if self._file is None:
                 self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 -- the finalizer closes it

@@ -136,7 +136,7 @@ class LargeValues:
         """Delete the large values of the log entries from `index` on, because these entries were truncated."""
         if not self._format.has_large:
             return
-        first = ids(index)[0]
+        first = ids(index)[0]  # the lowest id that a value of that entry can have
         self._db.execute("DELETE FROM large_value WHERE id >= ?", (first,))
         while self.waiting and self.waiting[-1].id >= first:
             self.waiting_bytes -= self.waiting.pop().length
@@ -166,7 +166,7 @@ class LargeValues:
             replaced_positions = self.referring.keys() if changes.cleared else self.referring.keys() & changed
             self._release([(position, self.referring.pop(position)) for position in list(replaced_positions)])
         values_by_length: dict[int, list[_Value]] = {}
-        while self.waiting and self.waiting[0].id >> ENTRY_BITS <= changes.index:
+        while self.waiting and self.waiting[0].id >> ENTRY_BITS <= changes.index:  # its log entry is in this step
             value = self.waiting.popleft()
             self.waiting_bytes -= value.length
             values_by_length.setdefault(value.length, []).append(value)
@@ -183,7 +183,7 @@ class LargeValues:
         references: list[tuple[int, int]] = []
         for number, (position, key, value, revision, crc) in enumerate(rows):
             for stored in values_by_length.get(len(value), ()):
-                if stored.command.startswith(value, stored.start):
+                if stored.command.startswith(value, stored.start):  # it has the same bytes
                     values_by_length[len(value)].remove(stored)
                     references.append((position, stored.id))
                     rows[number] = (position, key, bytearray(), revision, crc)
