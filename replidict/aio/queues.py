@@ -182,7 +182,7 @@ class Job[V = Any](BaseJob[V]):
     If you forget to await `give_back` or `fail`, the end of the job's `async with` block carries the call out.
     """
 
-    _unawaited_ending: Callable[[Waiter], Steps[None]] | None = None
+    _unawaited_end: Callable[[Waiter], Steps[None]] | None = None
     """A call of `give_back` or `fail` that has not begun to run. The end of the block then runs it, instead of removing
     a job that the program wanted to keep."""
 
@@ -207,17 +207,17 @@ class Job[V = Any](BaseJob[V]):
     def give_back(self, delay: Seconds = 0.0, count: bool = True) -> Coroutine[Any, Any, None]:
         """Give the job back, so that any worker can take it. See `replidict.Job.give_back`."""
         steps = partial(self._give_back, delay=delay, count=count, error=self._current_error())
-        self._unawaited_ending = steps  # if the program forgets to await this call, `__aexit__` runs the steps
+        self._unawaited_end = steps  # if the program forgets to await this call, `__aexit__` runs the steps
         return self._give_back_or_fail(steps)
 
     def fail(self, reason: str | BaseException) -> Coroutine[Any, Any, None]:
         """Mark the job as failed, without further attempts. See `replidict.Job.fail`."""
         steps = partial(self._fail, reason=reason)
-        self._unawaited_ending = steps  # if the program forgets to await this call, `__aexit__` runs the steps
+        self._unawaited_end = steps  # if the program forgets to await this call, `__aexit__` runs the steps
         return self._give_back_or_fail(steps)
 
     async def _give_back_or_fail(self, steps: Callable[[Waiter], Steps[None]]) -> None:
-        self._unawaited_ending = None
+        self._unawaited_end = None
         await self._driver.run(steps)
 
     async def wait_lost(self, timeout: Seconds | None = None) -> bool:
@@ -238,9 +238,7 @@ class Job[V = Any](BaseJob[V]):
             await self._driver.run(self._give_back_after_error, error)
         elif self._leave_block(error=None):  # True unless the job has been ended, or is left to a transaction
             try:
-                await (
-                    self.done() if self._unawaited_ending is None else self._give_back_or_fail(self._unawaited_ending)
-                )
+                await (self.done() if self._unawaited_end is None else self._give_back_or_fail(self._unawaited_end))
             except BaseException as failure:
                 self._fail_after_block(failure)
                 raise

@@ -42,7 +42,7 @@ class WaitingIterator[Given](BaseIterator[Given]):
         try:
             item = await self._next(None)
         except ClosedError:
-            if self._reader.cursor.closed and not self._reader.cursor.inherited:
+            if self._reader.cursor.closed and not self._reader.cursor.inherited:  # closed by a call, not by a fork
                 raise StopAsyncIteration from None
             raise
         assert item is not None, "without a timeout, `_next` waits until there is something to read"

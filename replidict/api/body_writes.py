@@ -62,7 +62,7 @@ def _called_method() -> FrameType | None:
     while frame is not None and is_library(frame):
         owner = frame.f_locals.get("self")
         if frame.f_code.co_name in _THROUGH_T and isinstance(owner, Reversible) and hasattr(owner, "_core"):
-            method = frame
+            method = frame  # a method of a dict, and not of a queue or a lock; the outermost one counts
         frame = frame.f_back
     return method
 

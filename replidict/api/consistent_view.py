@@ -94,7 +94,8 @@ class ConsistentView[K: Hashable = Any, V = Any](FixedSettings, Unpicklable, Dic
         """Return the query for `_fetch` if this process must catch up, and `copy=` leaves the key out. Otherwise return
         None."""
         core = self._core
-        must_use_dict = core.copy.prefixes is None or self._reader is self._dict  # the latter may override a read
+        has_full_copy = core.copy.prefixes is None
+        must_use_dict = has_full_copy or self._reader is self._dict  # a subclass of the dict may override the read
         if must_use_dict or not core.copy.is_readable:
             return None
         if core.is_fresh(self._linearizable, self._max_staleness):

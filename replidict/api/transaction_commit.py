@@ -62,7 +62,7 @@ class Commit:
     def add_missing_deletes(self, deletes: list[cmd.Delete], access: Access | None) -> None:
         """Add the deletes of keys that the checks show to be absent, so that an undo finds them in the log. They are
         left out if they would get the command refused: then they couldn't have revoked present keys either."""
-        needed = self.writes
+        needed = self.writes  # without the optional deletes
         self.writes = [*(each for each in deletes if access is None or access.allows(key_touch(each.key))), *needed]
         try:
             operation, _ = self.operation()
@@ -141,6 +141,7 @@ class Commit:
         return None if changed is None else [*map(self._keyspace.decode, changed)]
 
     def _build(self) -> cmd.Transact:
+        """Return the simplest kind of command that has all the conditions of this commit."""
         if self.expiries:
             return cmd.TransactWithExpiries(
                 self.checks, self.writes, self.whole, ranges=self.ranges, read_at=self.read_at, expiries=self.expiries

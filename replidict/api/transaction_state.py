@@ -189,7 +189,7 @@ class OwnWrites(dict[Hashable, KeyWrites]):
         """Return the writes in a range, in the order of their keys, up to the `limit`th that stores a value."""
         page: dict[str, KeyWrites] = {}
         stored_count = 0
-        for key in self._sorted_keys().irange(*keys.bounds(), (True, False), reverse):
+        for key in self._sorted_keys().irange(*keys.bounds(), inclusive=(True, False), reverse=reverse):
             if stored_count == limit:
                 break
             page[key] = self[key]
@@ -326,7 +326,7 @@ class TransactionState:
     @contextmanager
     def editing(self, key: Hashable) -> Iterator[None]:
         """Refuse the writes and edits of a key during a block. Raises `EncodingError` if it can't be a key."""
-        self.reads.encoded(key)
+        self.reads.encoded(key)  # called only for its error
         self.check_writable(key)
         if isinstance(self.values, Writeback):  # the edit must see what the body has changed in place
             self.values.store_changes(key)
@@ -353,7 +353,7 @@ class TransactionState:
     def ttl_of(self, key: Hashable) -> float | None:
         """Return the seconds until a key that was read expires, or None if it is permanent."""
         source = self._expiry_source(key)
-        if not isinstance(source, cmd.Expiring):
+        if not isinstance(source, cmd.Expiring):  # this transaction has given the key no ttl or lease of its own
             deadline = None if source is None else self.deadline_of(key, source)
             return None if deadline is None else seconds_until(deadline, self.copy)
         limits = [] if source.ttl_ms is None else [source.ttl_ms / 1000]

@@ -92,7 +92,7 @@ def with_timeout(d: ReplicatedDict[str, Any], timeout: float) -> ReplicatedDict[
     core = d._core.view(keyspace_with_timeout, d._core.codec)
     core.timeout = timeout
     view: ReplicatedDict[str, Any] = ReplicatedDict.__new__(ReplicatedDict)
-    view._use(core)
+    view._use(core)  # initializes it without opening anything
     return view
 
 

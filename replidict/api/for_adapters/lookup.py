@@ -92,6 +92,7 @@ class Lookup:
         return [key for key in keys if access is None or access.allows(Touch("key", to_full_key(key)))]
 
     def _find(self, waiter: Waiter, keys: Sequence[str]) -> Steps[Found]:
+        """Read these keys from this process's copy if that covers all of them, or else from the node."""
         core = self.d._core
         keyspace = core.keyspace
         yield from waiter.until_readable(core.seconds(self.timeout))  # only then is it known what a token may read
@@ -103,6 +104,7 @@ class Lookup:
         return _lookup_result(core, [each for each in located if each is not None])
 
     def _list(self, waiter: Waiter, prefix: str) -> Steps[Found]:
+        """List the keys with a prefix from this process's copy if possible, or else from the node, without values."""
         core = self.d._core
         yield from waiter.until_readable(core.seconds(self.timeout))
         full_prefix = core.keyspace.full_prefix(prefix)

@@ -94,12 +94,13 @@ def _minutes(fields: list[str], start: dt.datetime) -> Iterator[dt.datetime]:
 
     # With `*`, cronsim loses times unless the clocks change by whole hours, on the hour. So it gets no zone.
     def on_the_clock(fold: int) -> Iterator[dt.datetime]:
+        """Yield the matching local times, in UTC. Of a time that occurs twice, `fold` picks the first or the second."""
         repeated = start.replace(fold=fold).astimezone(UTC) - start.astimezone(UTC)
         for reading in CronSim(expression, start.replace(tzinfo=None) - max(repeated, timedelta())):
             if reading.year > start.year + 50:  # the clocks skip every match
                 return
             minute = reading.replace(tzinfo=start.tzinfo, fold=fold).astimezone(UTC)
-            if minute.astimezone(start.tzinfo).replace(tzinfo=None) == reading:
+            if minute.astimezone(start.tzinfo).replace(tzinfo=None) == reading:  # the clocks don't skip this time
                 yield minute
 
     return heapq.merge(on_the_clock(fold=0), on_the_clock(fold=1))

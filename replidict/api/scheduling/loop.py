@@ -118,7 +118,7 @@ class ScheduleLoop:
         self._pause = 0.0
         self._last_error_kind: type[BaseException] | None = None  # None once things work again
         self._quiet_until: dict[type[BaseException], float] = {}  # for each kind of error of the value's function
-        self._is_ahead = False
+        self._record_is_in_future = False
         self._has_caught_up = False  # whether the record has been read linearizably
         self.stopping = False
         """Set this, and end the current wait, to make `until_due` return None."""
@@ -228,7 +228,7 @@ class ScheduleLoop:
             seconds_left = min(deadline - self._copy.clock(), (until - self._now()).total_seconds())
             if seconds_left <= 0:
                 return
-            yield min(seconds_left, NAP)
+            yield min(seconds_left, NAP)  # sleeps in short steps, because the wall clock may jump
 
     def _read(self, waiter: Waiter, *, may_put: bool = True, linearizable: bool = False) -> Steps[_Decision]:
         """Read the record, and plan what to do now. Warns once if the record is in the future."""
@@ -241,9 +241,9 @@ class ScheduleLoop:
         planner = self._planner if self._has_caught_up else duplicate(self._planner)
         plan = planner.plan(stored, now, may_put=may_put)
         self._next = plan.next
-        was_ahead = self._is_ahead
-        self._is_ahead = is_ahead(plan.record, now)
-        if self._is_ahead and not was_ahead:
+        was_ahead = self._record_is_in_future
+        self._record_is_in_future = is_ahead(plan.record, now)
+        if self._record_is_in_future and not was_ahead:
             logger.warning(
                 "%s has put a job for %s, but this machine's time is %s, so a clock is or was wrong. The next job is "
                 "due at %s. If that is too late, correct the clocks, and call unschedule() to reset the schedule",

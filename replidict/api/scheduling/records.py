@@ -82,6 +82,7 @@ def decode_record(data: bytes, codec: Codec = DEFAULT_CODEC) -> ScheduleRecord |
 
 
 def _record_in(plain: Any) -> ScheduleRecord | None:
+    """Convert a dict or JSON to a record. Returns None if a time is out of range, or `skipped` ends after `last`."""
     if isinstance(plain, str | bytes):
         record = msgspec.json.decode(plain, type=ScheduleRecord)
     else:
