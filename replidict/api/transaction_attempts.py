@@ -128,7 +128,7 @@ class Body:
         if is_write and (caller := calling_transaction(copy)):
             writes, _ = _parts_of(prepared.operation)
             raise write_error([decode_key(key) for write in writes for key in write.named_keys()], caller.prefix)
-        if self._outer_notice is not None:
+        if self._outer_notice is not None:  # the same check of the transaction in whose body this one runs
             self._outer_notice(copy, prepared)
         if copy is not self.state.copy or prepared is NOTHING or self.state.over:
             return
@@ -206,7 +206,7 @@ class Body:
         # `GeneratorExit` does not come from the body: the unfinished context manager was garbage-collected.
         if error is not None and not isinstance(error, GeneratorExit):
             self.state.end()
-        if self._answers is not None and self._answers.missing is not None:
+        if self._answers is not None and self._answers.missing is not None:  # a read that needs the node has aborted it
             self.state.end()  # the body may have caught `Unanswered`
             return isinstance(error, Unanswered | Exception | BaseExceptionGroup)
         if error is None or from_signal(error):
