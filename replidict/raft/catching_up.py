@@ -25,20 +25,21 @@ class ProgressMarks:
         engine = self._engine
         if engine.state.term != self._term:  # a new leader begins its snapshots anew
             self._term = engine.state.term
-            self._log_end = engine.log.last_index
+            self._log_end = engine.log.last_index  # entries that are appended later don't count as progress
             self._furthest.clear()
         has_advanced = False
-        for receiver, mark in self._marks().items():
-            if mark > self._furthest.setdefault(receiver, mark):
-                self._furthest[receiver] = mark
+        for receiver, position in self._positions().items():
+            if position > self._furthest.setdefault(receiver, position):
+                self._furthest[receiver] = position
                 has_advanced = True
-        is_in_background = engine.snapshots.is_in_background
-        has_finished = self._was_in_background and not is_in_background
-        self._was_in_background = is_in_background
-        self._is_retry = (self._is_retry or has_finished) and not has_advanced
-        return has_advanced or (is_in_background and not self._is_retry)
+        is_preparing_snapshot = engine.snapshots.is_in_background
+        snapshot_is_prepared = self._was_in_background and not is_preparing_snapshot
+        self._was_in_background = is_preparing_snapshot
+        # After a snapshot was prepared, further work on one is a retry, until some transfer advances.
+        self._is_retry = (self._is_retry or snapshot_is_prepared) and not has_advanced
+        return has_advanced or (is_preparing_snapshot and not self._is_retry)
 
-    def _marks(self) -> dict[str, tuple[int, int]]:
+    def _positions(self) -> dict[str, tuple[int, int]]:
         """Return how far each receiver is: its log index, and how many bytes of a snapshot it has."""
         state = self._engine.state
         if state.is_leader:

@@ -129,7 +129,7 @@ class MemberSet:
         Only the list of forgotten members changes: those that were removed for being silent, and may come back. The
         joining node is taken off that list. Another node on it that has `name` is renamed.
         """
-        if self.autopilot is None:
+        if self.autopilot is None:  # only a cluster that uses `discover` has forgotten members
             return self
         forgotten = []
         for member in self.autopilot.forgotten:
@@ -149,7 +149,7 @@ class MemberSet:
         learners = sorted(self.learners)
         node_ids = dict(self.node_ids)
         readers = sorted(self.readers)
-        if self.autopilot is None:
+        if self.autopilot is None:  # the cluster doesn't use `discover`
             return Configuration(voters, learners, node_ids, readers)
         return cmd.AutopilotConfiguration(voters, learners, node_ids, readers, autopilot=self.autopilot)
 
@@ -225,7 +225,7 @@ class Configurations:
     def cut(self, index: int) -> bool:
         """Drop the configurations at `index` and above, whose entries were truncated, so that the last remaining one
         is in force again. Returns whether any was dropped."""
-        applied, *later = self._known
+        applied, *later = self._known  # the first one is committed, so it is never dropped
         kept = [members for members in later if members.index < index]
         self._known = [applied, *kept]
         self.current = self._known[-1]

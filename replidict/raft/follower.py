@@ -45,7 +45,7 @@ class Follower:
         self.leader_commit = inf
         """The commit index in the last `AppendEntries`, which may be beyond this node's log. Infinite before that."""
         self.leader_age = inf
-        """The `age` in that message."""
+        """The `age` in that message: how long before it a majority had last confirmed the leader, in seconds."""
 
     def on_append_entries(self, peer: Peer, message: AppendEntries) -> None:
         """Append the leader's entries, advance the commit index, and answer once the entries are on disk (figure 2,
@@ -89,7 +89,7 @@ class Follower:
                 round=message.round,
                 stamp=state.clock(),
                 digest=digest,
-                attentive=bool(message.entries) and state.listener.awaits_commit(),
+                attentive=bool(message.entries) and state.listener.awaits_commit(),  # wants the commit index at once
                 disk_full=disk_full,
                 fitness=state.fitness,
             )

@@ -34,7 +34,7 @@ class LeaderDeath:
         """
         state = self._state
         if peer.address == state.leader and not may_hold_lease:
-            self._closed = (peer.address, state.term)
+            self._closed = (peer.address, state.term)  # `on_refused` acts only on this leader, in this term
             self._network.probe(peer.node)
 
     def on_refused(self, peer: Peer) -> None:

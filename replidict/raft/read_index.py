@@ -155,8 +155,8 @@ class ReadIndex:
         if state.term != self._term:  # this is the first round of the term, and earlier answers don't count
             self._term = state.term
             self._rounds.reset()
-        number = self._rounds.begin(state.clock())
-        self.unconfirmed += [UnconfirmedRead(number, index, answer) for answer in answers]
+        round_number = self._rounds.begin(state.clock())
+        self.unconfirmed += [UnconfirmedRead(round_number, index, answer) for answer in answers]
         self._send_round()
         self._rounds.count()  # a single voter is a majority by itself
         self._answer_confirmed()
@@ -226,7 +226,7 @@ class ReadIndex:
         """Leader: answer a follower that asks for a read index."""
         state = self._state
         term = state.term
-        connection = peer.connections
+        connection = peer.connections  # the number of this connection: a late reply must not go to a later one
         self.served += 1
 
         def reply(index: int | None) -> None:
@@ -242,7 +242,7 @@ class ReadIndex:
         if is_confirmed and state.committed_in_term:
             reply(self._current_index())
         else:
-            self.new.append(reply)
+            self.new.append(reply)  # the next `tick` begins a round for it
 
     # -- leases and bounded staleness --------------------------------------------------------------------------------
 

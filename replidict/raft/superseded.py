@@ -59,7 +59,7 @@ class Superseded:
         """
         state = self._state
         now = state.clock()
-        led_at = self._elections.led_at
+        led_at = self._elections.led_at  # when this node last had a leader, or None if it has had none since it started
         timeout = state.options.election_timeout
         self._check_founder(notice)
         self._note_notice(now, led_at)

@@ -173,7 +173,7 @@ def _with_member_forgotten(members: MemberSet, state: AutopilotState, address: s
 def take_back(members: MemberSet, node_id: str, voter_count: int) -> Decision | None:
     """Return the change that adds a forgotten member again, as a learner under its old name (rule 4). Returns None if
     the node with this id is not among the forgotten members."""
-    if members.autopilot is None:
+    if members.autopilot is None:  # only a cluster that uses `discover` has forgotten members
         return None
     record = members.autopilot.find_forgotten(node_id)
     if record is None:
@@ -203,7 +203,7 @@ def replace_disk(members: MemberSet, address: str) -> Decision:
     If the member could come back at another address, it is only forgotten. Otherwise it is removed for good.
     """
     cause = "because a node with an empty directory has taken over its address"
-    state = members.autopilot
+    state = members.autopilot  # None if the cluster doesn't use `discover`
     if state is not None and _can_be_forgotten(members, state, address):
         new_members = _with_member_forgotten(members, state, address)
         return Decision(new_members, "replaced", address, f"{address} was forgotten, {cause}")
@@ -281,7 +281,7 @@ class Autopilot:
         if not self._sees_majority():
             return  # this node is cut off, so it knows nothing about the others (rule 2)
         self._observe(now)
-        if state.is_leader and not state.is_on_probation:
+        if state.is_leader and not state.is_on_probation:  # a restored node first checks that it may keep running
             self._warn_of_few_voters()
             self._make_next_change()
 
@@ -289,7 +289,7 @@ class Autopilot:
         """Leader: hand over if this node is closing, and append the change that is due, if there is one."""
         state = self._state
         if self.closing:
-            self._hand_over(self._successors(), pause=2 * state.options.election_timeout)
+            self._transfer_leadership(self._successors(), pause=2 * state.options.election_timeout)
         decision = decide(state.members, self._observations(), state.options, state.address, self._wall_clock())
         self._carry_out(decision)
 
@@ -386,7 +386,7 @@ class Autopilot:
         place = Place(self.zone, priority)
         return Observation(up_to_date=True, voter_count=self.voter_count, place=place, closing=self.closing)
 
-    def _hand_over(self, successors: frozenset[str], pause: float) -> None:
+    def _transfer_leadership(self, successors: frozenset[str], pause: float) -> None:
         """Leader: begin a transfer of leadership to one of `successors`. Does nothing if one is in progress, or began
         less than `pause` seconds ago, because each attempt holds up writes."""
         now = self._state.clock()
@@ -404,7 +404,7 @@ class Autopilot:
             return False
         voters = decision.members.voters
         if self._state.address not in voters:
-            self._hand_over(voters, RETRY_AFTER)
+            self._transfer_leadership(voters, RETRY_AFTER)
             return False
         return self._reconfiguration.try_change(self._with_record(decision))
 
@@ -432,7 +432,7 @@ class Autopilot:
             return True  # without `discover`, no vote is moved
         if not self.closing:
             self._announce_closing()
-        if not self._leader_knows:
+        if not self._leader_knows:  # the leader has not confirmed the announcement yet
             return False
         if not self._sees_majority():
             return True  # nothing can be changed, so waiting would not help
@@ -508,7 +508,7 @@ class Autopilot:
     def on_committed(self, members: MemberSet) -> None:
         """Handle a committed configuration: log its new automatic changes, notice if it has turned `discover` off, and
         look for the next change at once."""
-        previous_members = self.logged
+        previous_members = self.logged  # the configuration that was handled last
         if members.index <= previous_members.index:
             return  # it has been handled already
         self.logged = members

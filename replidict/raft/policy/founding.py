@@ -201,6 +201,7 @@ class Newcomer:
 
         `listed` is what `peers=` or `discover=` stands for now, and `lookup_error` says why that may be incomplete.
         `objection` returns what else a founding has to wait for, or None. A round must end before the next one begins.
+        This is a generator: it yields each `Ask` or `Join` that needs the network, and is sent the result.
         """
         self._listed_addresses = listed
         self._lookup_error = lookup_error
@@ -286,18 +287,18 @@ class Newcomer:
         voters = sorted(founding.founders)
         voter_count = len(voters)
         autopilot = None
-        if not founding.is_fixed:
+        if not founding.is_fixed:  # the founders have `discover=`, not `peers=`
             autopilot = AutopilotState(voter_count, discovering=dict.fromkeys(voters, voter_count))
         members = Members(index=0, voters=voters, learners=[], node_ids=dict(founding.founders), autopilot=autopilot)
         return InitialState(founding.cluster_id, self._node_id, members)
 
     def _join_if_expected(self, members: dict[str, NodeReport]) -> Round:
         """Ask one of these members to admit this node. With `peers=`, only those that list its address are asked."""
-        hosts = [
+        members_to_ask = [
             address for address, report in members.items() if not self._peers or _lists_address(report, self._address)
         ]
-        if hosts:
-            yield from self._join(hosts)
+        if members_to_ask:
+            yield from self._join(members_to_ask)
         else:
             self.waiting_for = _describe_unexpected(self._address, next(iter(members)))
 
@@ -471,7 +472,7 @@ def _obstacle_in_links(reports: list[NodeReport]) -> str | None:
 def _obstacle_in_expectations(reports: list[NodeReport]) -> str | None:
     """Return what to wait for if a cluster that these nodes don't list expects one of them, or None (rule 6)."""
     for report in reports:
-        member = report.promises.expected_by
+        member = report.promises.expected_by  # a member whose cluster lists this node's address, or ""
         if member and member not in report.known:
             return (
                 f"an operator, because the cluster of {member} has a member at {report.address}. To join that cluster, "

@@ -458,7 +458,7 @@ class Handover:
             willing=not (self._closing or is_resting or is_behind),
             links=sum(peer.connected for peer in state.peers.values()),
             handovers=self._handovers,
-            just_started=self.commits.count < COMMITS,
+            just_started=self.commits.count < COMMITS,  # too few commits for a reliable `delay`
         )
 
     def _consider_transfer(self, own_fitness: Fitness, now: float) -> None:

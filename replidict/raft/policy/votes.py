@@ -291,8 +291,8 @@ class Votes:
     def _promote_best(self, cause: str) -> Decision | None:
         """Promote the best of the ready standbys, if there is any. `cause` says why, for the log.
 
-        In order of importance, the best one has not been in trouble for long, is `equipped`, and gives the best
-        placement together with the voters that stay.
+        In order of importance, the best one has not been in trouble for long, is `equipped` (it has disk space, and
+        connections to the voters), and gives the best placement together with the voters that stay.
         """
         if not self._ready_standbys:
             return None
@@ -346,13 +346,13 @@ class Votes:
         return min(self._weakness(with_standby - {voter}) for voter in self._voters)
 
     def _is_proven(self, address: str) -> bool:
-        """Whether a standby is equipped, and has been well for long enough, to take the vote of a running voter.
+        """Whether a standby is fit, and has been well for long enough, to take the vote of a running voter.
 
         That takes `replace_after`. The time doubles with each recent demotion of this standby after the first, so that
         a member that keeps failing doesn't get a vote each time that it is back (rule 7).
         """
         member = self._observations[address]
-        if not member.equipped:
+        if not member.equipped:  # its disk is full, or it lacks a connection to one of the voters
             return False
         doublings = max(self._recent_demotions(address) - 1, 0)
         return member.health.well_for >= self._replace_after * 2.0**doublings
