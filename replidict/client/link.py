@@ -199,7 +199,7 @@ class NodeLink(ABC):
         def on_reply(reply: msg.Reply | None) -> None:
             index = None if reply is None else reply.index
             if index is not None:
-                self._verify(index)
+                self._verify(index)  # raises if the cluster has lost writes that this process has seen
             answer(index)
 
         # Requests to a node that hangs would pile up in the connection.
@@ -214,7 +214,7 @@ class NodeLink(ABC):
                 f"the cluster of {self.address} has lost writes that this process has seen: its log ends at entry "
                 f"{read_index}, and this copy is at {self._index_to_verify}. {msg.ROLLED_BACK}"
             )
-        self._index_to_verify = 0
+        self._index_to_verify = 0  # it is verified, so every later read index passes
 
     def renew(self, leases: list[int], now: float) -> None:
         """Have the node renew these leases itself, outside this process's session. Answer: `Renewed`."""
@@ -245,7 +245,7 @@ class NodeLink(ABC):
             return False
         self._requests[self._number] = answer
         if isinstance(message, msg.ChangeMembers):
-            self._member_changes.add(self._number)
+            self._member_changes.add(self._number)  # such a request must never be repeated
         return True
 
     def post_urgently(self, message: msg.Urgent) -> bool:
@@ -274,7 +274,7 @@ class NodeLink(ABC):
         self.connection = connection
         self.accepted = False
         self._connections += 1
-        self._index_to_verify, _ = self.position
+        self._index_to_verify, _ = self.position  # a read index must reach this copy's index (rule 3)
         hello = msgspec.structs.replace(hello, subscribe=self.copy.subscription(), program=program_name())
         connection.send(msg.encode(hello))
 

@@ -198,7 +198,7 @@ class LocalLink(NodeLink):
                 self.refusal = None
                 self.copy.on_accepted()
             case msg.AttachRefused(why, try_again):
-                if self.accepted:  # a refusal now means that the node has failed: retry, unless it did so recently
+                if self.accepted:  # the node has failed since: retry, unless there was another failure recently
                     try_again = clock() >= self._failed_at + FAILS_AGAIN
                     self._failed_at = clock()
                 if not try_again:

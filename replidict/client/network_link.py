@@ -172,6 +172,7 @@ class NetworkLink(NodeLink):
     @property
     @override
     def due(self) -> float:
+        """Return when `step` is due: to continue the search if there is no node, or else to ping or judge the node."""
         if self.connection is None:
             due = min(self.search.due(self._stepped_at), self._stepped_at + self._ping_interval)
         elif self.connection.dead:
@@ -214,7 +215,7 @@ class NetworkLink(NodeLink):
         """Leave the node if its answers are overdue. Otherwise send the next ping, refresh the DNS lookups, and move
         back to one of the addresses that the program gave if one is healthy again."""
         judge = self._judge
-        judge.observe(connection, self.copy.proposals.in_flight(), self.last_applied + self.updates)
+        judge.observe(connection, self.copy.proposals.in_flight(), received=self.last_applied + self.updates)
         if verdict := judge.judge_answers(self._ping_interval, is_readable=self.copy.is_readable):
             self._leave_node(verdict)
             return
@@ -290,7 +291,7 @@ class NetworkLink(NodeLink):
             self._loaded_at = now
             return
         health = self._judge.health
-        if health.first_current is None or not health.is_current:
+        if health.first_current is None or not health.is_current:  # it has never been current, or is not now
             why = (
                 f"has found no node that is up to date, so plain reads may return old values until it does. It has "
                 f"the copy of {self.address}. Check that a majority of the voters is running and reachable"
@@ -318,6 +319,7 @@ class NetworkLink(NodeLink):
 
     @override
     def lost(self) -> None:
+        """Drop all connections, forget what was known about the node, and answer its pending requests with None."""
         if self._side is not None:
             self._side.close()
         self._side = None
@@ -398,6 +400,7 @@ class NetworkLink(NodeLink):
         self._judge.on_part(("update", self.updates) if query is None else query, self.clock())
 
     def _note_secret(self, address: str, is_old: bool) -> None:
+        """Warn once if the node has accepted this process's secret only as an old one."""
         if is_old and not self._old_secret:
             why = (
                 f"uses a secret that {address} still accepts, but that is not first in its list. If the cluster's "
@@ -433,7 +436,7 @@ class NetworkLink(NodeLink):
         search.addresses = list(dict.fromkeys([*kept_addresses, *sorted([self.address, *peers])]))
         if self._first_status_at is None:
             self._first_status_at = self.clock()
-            search.look_ahead(self._first_status_at)
+            search.look_ahead(self._first_status_at)  # looks up their names while DNS works
         if message.route is not None and self.copy.is_readable:
             search.end_attempts()  # this node has a leader, so no other one is needed
 

@@ -133,7 +133,7 @@ class NodeJudge:
         if round_trip > PROMPT or self._links_delay_writes:
             self._last_trouble_at = now
         elif self.health.is_current and now >= self._last_trouble_at + WELL_AFTER:
-            self._reset_tolerance()
+            self._reset_tolerance()  # all has been well for a while, so undo the doubling (rule 6)
 
     def on_side_pong(self, pong: Pong, now: float) -> None:
         """Note an answer on the side connection. It is a sign of life only while a write blocks the main one."""
@@ -173,13 +173,13 @@ class NodeJudge:
         return None if is_healthy else self._judge_progress()
 
     def _judge_progress(self) -> Verdict | None:
-        """Judge a node that answers, but has no leader or may be behind."""
+        """Return the reason to leave a node that answers, but has no leader or may be behind. Returns None to stay."""
         if not self._has_leader or self._is_loading():
-            self.health.forgive_lag()
+            self.health.forgive_lag()  # the node has had no chance to catch up
         if not self._has_leader and self.clock.now >= self._leaderless_until:
             return Verdict("it has no leader")
         if self.health.lag >= self._tolerated_lag and self._has_other():
-            self._tolerated_lag = min(2 * self._tolerated_lag, WELL_AFTER)
+            self._tolerated_lag = min(2 * self._tolerated_lag, WELL_AFTER)  # the next node may be behind, too
             return self._leave_slow_node("it has fallen behind its cluster")
         return None
 

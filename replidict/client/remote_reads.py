@@ -78,7 +78,7 @@ class RemoteReads(Reads):
         else:
             query = read.encoded
             if self._link.node_level < FROZENDICT_LEVEL and isinstance(read.query, Find):
-                query = encode_query(_without_frozendicts(read.query))
+                query = encode_query(_without_frozendicts(read.query))  # an older node can't decode such keys
             linearizable = read.linearizable
         number = self._next_number()
         self._sent[number] = read
@@ -97,7 +97,7 @@ class RemoteReads(Reads):
             read.result = replace(answer, rows=read.rows) if read.rows else answer
             if isinstance(read.query, Find):  # some of its keys may be gone
                 self.forget(read.query.keys)
-            self._remember(read.result.rows[: RECENT_ROWS // 10])
+            self._remember(read.result.rows[: RECENT_ROWS // 10])  # one answer may fill only a tenth of the cache
         if read is not None:
             error = None if answer.error is None else unpack(*answer.error)
             read.answer(error if isinstance(error, ReplidictError | None) else ReplidictError(str(error)))

@@ -126,6 +126,7 @@ class RemoteWatches:
         return self._describe(dict.fromkeys([*known, *new]))
 
     def _describe(self, numbers: Iterable[int]) -> list[msg.Watched]:
+        """Describe these watches for the node, except those that are gone or that it already knows."""
         descriptions = []
         for number in numbers:
             if (history := self._histories.get(number)) is not None and not history.is_described:

@@ -49,7 +49,8 @@ class Transfers:
         self._answered_at = now
 
     def on_part(self, transfer: Hashable, now: float) -> None:
-        """Note that a part of a scan or of an update has arrived."""
+        """Note that a part of a scan or of an update has arrived. It counts as progress that is worth waiting for once
+        the transfer has lasted `LONG` seconds, counted from the last answer before its first part."""
         parts = self._in_parts.get(transfer)
         began_at = self._answered_at if parts is None else parts.began_at
         self._in_parts[transfer] = _Parts(began_at, now)

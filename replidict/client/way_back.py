@@ -40,7 +40,7 @@ class _Probe:
         """Raises `ReplidictError` if the attempt to connect fails at once."""
         self.host = host
         self.connection = dialer.dial(host.address, host.target, self._on_message)
-        self.passed_at: int | None = None
+        self.passed_index: int | None = None
         """The index that the node had applied when it passed, or None."""
         self._clock = clock
         self._began_at = clock()
@@ -89,8 +89,8 @@ class _Probe:
             raise WireError("closed", "it is slow or behind")
         if health.needs_read_index:
             self.connection.send(msg.encode(msg.AskIndex(number=0)))
-        if self.passed_at is None and health.is_current and now >= self._has_leader_since + PROBE_SECONDS:
-            self.passed_at = pong.applied
+        if self.passed_index is None and health.is_current and now >= self._has_leader_since + PROBE_SECONDS:
+            self.passed_index = pong.applied
 
 
 class WayBack:
@@ -126,7 +126,7 @@ class WayBack:
             if (probe := self._probe) is None:
                 return None
             probe.step(hello, self._clock())
-            if probe.passed_at is None:
+            if probe.passed_index is None:
                 return None
 
             # The host has passed. Open the connection that is to become the main one.
@@ -134,7 +134,7 @@ class WayBack:
             if self._connection is None:
                 self._connection = self._dialer.dial(host.address, host.target, self._on_message)
             connection = self._connection
-            has_caught_up = applied >= probe.passed_at
+            has_caught_up = applied >= probe.passed_index
             if connection.poll_handshake() and may_move and has_caught_up:
                 self._connection = None  # so that `close` ends only the probe
                 self.close()
@@ -144,6 +144,7 @@ class WayBack:
         return None
 
     def _begin_probe_if_due(self) -> None:
+        """Begin to probe the next host once a random pause is over. The first call after a probe starts that pause."""
         now = self._clock()
         if self._next_probe_at is None:
             self._next_probe_at = now + self._pause()

@@ -42,7 +42,7 @@ class JobSpec(NamedTuple):
 
     def operation(self, request: int, lease: int, wait: bool, locks: LockRequests) -> tuple[cmd.Operation, int]:
         """Return the operation that makes the request, and its approximate size in bytes."""
-        if worker_id := locks.workers.get((self.name, self.decoder)):
+        if worker_id := locks.workers.get((self.name, self.decoder)):  # it has failed to decode a job
             as_worker = cmd.TakeJobAs(self.name, request, lease, wait, self.max_attempts, self.limit_ms, worker_id)
             return as_worker, 56 + len(self.name)
         if self.max_attempts or self.limit_ms:
@@ -146,15 +146,15 @@ class JobRequest(LockRequest):
     @override
     def ending(self, how: Ending | None = None) -> cmd.Operation:
         """Return the operation that ends the attempt as `how` says or, by default, as `plan` has set it."""
-        state, error, rest_ms, counts = how or self._planned_ending
+        state, error, rest_ms, counts_as_attempt = how or self._planned_ending
         if state is FINISHED:
             assert self.job is not None
             return cmd.FinishJob(self.job.item.key, self.number)
-        if error is None and counts:
+        if error is None and counts_as_attempt:
             return cmd.GiveBackJob(self.number, rest_ms)
         if error is not None and self._passing_worker:  # this worker can't decode the job, so another must get it
             return cmd.PassJob(self.number, rest_ms, error, self._passing_worker)
-        return cmd.EndAttempt(self.number, rest_ms, error, counts, fail=state is FAILED)
+        return cmd.EndAttempt(self.number, rest_ms, error, counts_as_attempt, fail=state is FAILED)
 
     @override
     def may_have_job(self, machine: StateMachine) -> bool:
@@ -167,9 +167,10 @@ class JobRequest(LockRequest):
 
     @override
     def learn(self, standing: Standing, leases: HeldLeases) -> None:
+        """Note the job that the cluster has granted or taken away. If a job is only reserved so far, start it, once."""
         if standing.taken_away is not None:
             self.taken = standing.taken_away
-            self.finishing = False
+            self.finishing = False  # it is a loss, even if the program was just finishing the job
         self.job = self.job or standing.job
         if standing.reserved and not self._started:
             self._started = True

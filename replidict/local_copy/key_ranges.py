@@ -239,6 +239,7 @@ class FrozenPart(FrozenMapping):
         self._listed: dict[Hashable, Item] = {}  # filled before `_view` becomes None
 
     def _list(self) -> dict[Hashable, Item]:
+        """Return all items. The first call lists them, and releases the view."""
         if (view := self._view) is not None:
             # `order` lacks the keys that were removed after the view began. The view knows those, so ask it last.
             remaining = self._ends.order.keys.copy()
@@ -299,7 +300,7 @@ def _with_view[Result](
     for _ in range(TRIES):
         index = _get_or_build_index(machine)
         view = machine.frozen_view(hide=hide, if_small=True)
-        if view is None:
+        if view is None:  # the dict was always in the middle of a change
             break
         if index is not None and index is machine.key_index:  # it has not been replaced
             result = read(index, view)

@@ -238,12 +238,12 @@ class HeldLeases:
     def _add_user(self, lease: HeldLease, number: int, on_lost: Callable[[str], object]) -> bool:
         """Add a user to a lease. Returns False if the lease was lost just now, and `on_lost` will not be called."""
         lease.users[number] = on_lost
-        if lease.why:
+        if lease.why:  # only a lost lease has a reason
             taken_back = lease.users.pop(number, None)  # None if another thread has popped it to report the loss
             if taken_back is not None:
                 return False
         if self.due > lease.renewal:  # check after adding the user: `step` resets `due`, then reads users
-            self.changed = True
+            self.changed = True  # makes the next step plan an earlier renewal
         return True
 
     def drop_user(self, lease: HeldLease | None, number: int) -> None:

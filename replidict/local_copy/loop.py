@@ -66,8 +66,8 @@ class Waker:
             self.sleeping = False
             ends = self._ends
             try:
-                if ends is not None:
-                    ends[1].write()
+                if ends is not None:  # None while the pipe is not open
+                    ends[1].write()  # the pipe's writing end
             except BlockingIOError:
                 pass  # the pipe is full, so the thread wakes up anyway
 
@@ -133,7 +133,7 @@ class CopyThread(OwnThread):
     def _run_node(self) -> None:
         """The thread's main function: run the node's steps until it is closed or fails, and then clean up."""
         self.sample = sampler()  # lets the watchdog inspect this thread
-        on_long_work.set(self._copy.keep_alive)
+        on_long_work.set(self._copy.keep_alive)  # called now and then during long work in this thread
         fork_guard = using_sqlite(self._waker.wake) if self._copy.uses_sqlite else nullcontext()
         with node_thread(), fork_guard:
             try:

@@ -103,7 +103,7 @@ class Statistics:
     def sample(self, revision: int, term: int, leader: str | None) -> None:
         """Record the revision and the leader. This must be called at least once in each interval."""
         if revision != self._revision:
-            self._current(self._clock()).after = revision
+            self._current(self._clock()).after = revision  # the revision at the end of the current interval
             self._revision = revision
         if leader != self._term_and_leader[1] or term != self._term_and_leader[0]:
             self._term_and_leader = (term, leader)

@@ -158,7 +158,7 @@ def given_addresses_come_first_only_once() -> Replacements:
 @mutant("way_back 2", scenario=returns.all_given_nodes_are_cut_off, nodes=5)
 def return_only_after_a_trial() -> Replacements:
     """A process returns to any given node that answers."""
-    yield way_back._Probe, "step", lambda self, hello, now: setattr(self, "passed_at", 0)
+    yield way_back._Probe, "step", lambda self, hello, now: setattr(self, "passed_index", 0)
 
 
 @mutant("node_search 8", scenario=returns.a_given_node_is_slow)
