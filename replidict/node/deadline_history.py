@@ -24,7 +24,8 @@ class DeadlineHistory:
         self._bytes = 0
 
     def add(self, keys: Iterable[Hashable], index: int) -> None:
-        """Record the keys that the log entries up to `index` have retimed since the last call."""
+        """Record the keys that the log entries up to `index` have retimed since the last call. Beyond `MAX_BYTES`, the
+        oldest keys are forgotten."""
         for key in keys:
             if self._indexes.pop(key, None) is None:
                 self._bytes += _size_of(key)

@@ -61,6 +61,7 @@ class FileCheck:
                 self._check_history()
 
     def _check_database(self) -> None:
+        """Check the structure of the database, and stop the node if it is damaged."""
         uri = self._node.store.file.uri
         try:
             with self._backups.reading(), refusing(path_of(uri)), open_database(uri) as db:
@@ -98,7 +99,7 @@ class FileCheck:
         self._history_due = self._clock() + bytes_read / self._rate
 
     def _check(self, file: SnapshotFile | SegmentFile) -> int:
-        """Read a file from the disk, and return its size."""
+        """Read a file from the disk, check it unless it has passed with the same hash before, and return its size."""
         with (self._folder.path / file.name).open("rb") as opened:
             drop_cached(opened.fileno())
             digest = hashlib.file_digest(opened, "sha256").digest()

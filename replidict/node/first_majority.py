@@ -34,7 +34,7 @@ class FirstMajority:
         self.step()
 
     def step(self) -> None:
-        """End the wait if enough nodes vote."""
+        """End the wait if enough nodes vote. Until then, hold the commands if the node has `peers=` or `discover=`."""
         if not self._member.pins.awaits_voters:
             return
         state = self._state
@@ -55,9 +55,9 @@ class FirstMajority:
     def _count_wanted(self) -> int:
         """Return how many voters the cluster is meant to have (rule 2)."""
         members = self._state.committed_members
-        if self.expects_peers:
+        if self.expects_peers:  # the addresses of `peers=` are not members yet
             return len(self._settings.given_peers)
-        if members.autopilot is not None:
+        if members.autopilot is not None:  # the cluster uses `discover=`
             return members.autopilot.voter_count
         return self._settings.voter_count or len(members.voters | members.promotable)
 

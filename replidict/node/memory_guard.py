@@ -106,7 +106,7 @@ class MemoryGuard:
     def _update_refusal(self, free_bytes: int, dict_bytes: int) -> None:
         """Begin, continue or end the refusal of values, depending on the free memory. `_margin` is how much should stay
         free. The refusal ends only well above that, so that it doesn't flap, or when the dict has shrunk."""
-        if free_bytes > (1 + FURTHER) * self._margin:
+        if free_bytes > (1 + FURTHER) * self._margin:  # well above the margin
             self._refuse_below = self._margin
             self.refusal = None
         elif free_bytes < self._refuse_below or self.refusal is not None:

@@ -78,7 +78,8 @@ class NodeOrigin(UploadOrigin):
 
     @override
     def note_attempt(self, index: int | None) -> None:
-        """Save the first index of a segment that is being uploaded, so that the next run notices a stalled upload."""
+        """Save the first index of a segment that is being uploaded, so that the next run notices a stalled upload. None
+        removes that record."""
         path = self._directory / ATTEMPT
         if index is None:
             remove(path)

@@ -54,7 +54,7 @@ class Logger:
     def log(self, level: int, text: str, *arguments: object, error: bool = False, name: str = "") -> None:
         """Log a line. If `error` is true, include the traceback of the current exception. `name` selects another
         logger, because a node's thread must not look one up: that takes the lock of `logging`."""
-        writer = _writers[-1] if _writers else None
+        writer = _writers[-1] if _writers else None  # the `LogWriter` of the dict that was opened last
         thread_name = own_thread_name()
         if writer is None or thread_name is None:  # the program's own threads log directly
             target = logging.getLogger(name) if name else self._logger
@@ -100,7 +100,7 @@ class LogWriter:
         except ValueError:
             return
         self.lines.put(None)
-        for observer in _writers[:1]:
+        for observer in _writers[:1]:  # the oldest remaining writer takes over looking for pauses (see `pauses`)
             observer.lines.put("look again")
 
     def join(self) -> None:

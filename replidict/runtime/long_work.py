@@ -37,7 +37,7 @@ def _batches[Element](elements: Iterator[Element]) -> Iterator[list[Element]]:
 
 
 def with_keep_alive_by_size(encoded: Iterable[bytes]) -> Iterator[bytes]:
-    """Like `with_keep_alive`, for work whose time depends on the size of each element."""
+    """Yield the elements, and call `keep_alive` every few kilobytes, for work whose time depends on their size."""
     size = 0
     for each in encoded:
         size += len(each)

@@ -122,7 +122,7 @@ class Watchdog:
         regularly. `turn` counts the turns of the thread's loop."""
         elapsed = now - self._checked_at
         self._checked_at = now
-        if turn != self._turn:
+        if turn != self._turn:  # the loop has turned since the last check
             self._turn = turn
             self._note_progress(stalled_for=0.0, sample=None)
             return None

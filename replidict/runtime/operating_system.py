@@ -131,7 +131,7 @@ SIGNALS_EVERY = 0.1
 def acquire_polling(lock: threading.Lock, blocking: bool, timeout: float) -> bool:
     """Like `Lock.acquire`, but also handles the signals that don't interrupt the wait: on Windows, all of them, and
     elsewhere those that another thread has received."""
-    end = clock() + timeout if timeout >= 0 else inf
+    end = clock() + timeout if timeout >= 0 else inf  # as for `Lock.acquire`, -1 means no timeout
     while blocking and (left := end - clock()) > 0:
         if lock.acquire(timeout=min(left, SIGNALS_EVERY)):
             return True

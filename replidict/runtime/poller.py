@@ -57,7 +57,8 @@ class SplitPoller(Poller):
 
     @override
     def poll(self, timeout: float) -> None:
-        if not self._sizes:
+        """Poll each poller once, and wait only in the first. If there are several, that wait is kept short."""
+        if not self._sizes:  # maps each poller to the number of its sockets
             time.sleep(timeout)
         elif len(self._sizes) > 1:
             timeout = min(timeout, SPLIT_WAIT)

@@ -152,9 +152,9 @@ _LAST_STEPS = 1.0
 """How long `join` waits for `is_alive` to become false after the thread's function has returned, in seconds."""
 
 _names: dict[int, str] = {}
-_stepping: set[int] = set()  # the threads that run nodes
+_node_threads: set[int] = set()  # the threads that run nodes
 in_forked_child(_names.clear)
-in_forked_child(_stepping.clear)
+in_forked_child(_node_threads.clear)
 
 
 def in_own_thread() -> bool:
@@ -174,7 +174,7 @@ def own_thread_name() -> str | None:
 def in_node_thread() -> bool:
     """Whether the calling thread runs a node. It must never wait for any node, because that node may need this thread
     to make progress."""
-    return get_ident() in _stepping
+    return get_ident() in _node_threads
 
 
 def running_loop() -> object:
@@ -187,13 +187,13 @@ def running_loop() -> object:
 def node_thread() -> Iterator[None]:
     """A context manager that marks the calling thread as one that runs a node."""
     ident = get_ident()
-    is_nested = ident in _stepping  # a finalizer in one node's thread may end another, which was never started
-    _stepping.add(ident)
+    is_nested = ident in _node_threads  # a finalizer in one node's thread may end another, which was never started
+    _node_threads.add(ident)
     try:
         yield
     finally:
         if not is_nested:
-            _stepping.discard(ident)
+            _node_threads.discard(ident)
 
 
 def start_program_thread(run: Callable[[], None], name: str, *, daemon: bool) -> None:

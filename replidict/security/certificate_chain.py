@@ -28,16 +28,16 @@ def first_expiry(cert: str | os.PathLike[str], ca: str | os.PathLike[str]) -> Ex
     trusted = _certificates_in(ca)
     if not certificates or not trusted:
         return None
-    own, *sent = certificates
+    own, *sent = certificates  # this node's certificate, and the chain that it sends with it
     chain = [own]
     while chain[-1] not in trusted and (signer := _signer_of(chain[-1], sent, trusted)):
         chain.append(signer)
         sent = [each for each in sent if each != signer]
-    first = min(chain, key=_end_of)
-    if first is own:
+    first_to_expire = min(chain, key=_end_of)
+    if first_to_expire is own:
         return Expiry(_end_of(own), cert)
-    description = f"the certificate of this node's authority {first.subject.rfc4514_string()!r}"
-    return Expiry(_end_of(first), ca if first in trusted else cert, description)
+    description = f"the certificate of this node's authority {first_to_expire.subject.rfc4514_string()!r}"
+    return Expiry(_end_of(first_to_expire), ca if first_to_expire in trusted else cert, description)
 
 
 def _signer_of(

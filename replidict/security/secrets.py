@@ -91,7 +91,7 @@ def token_text(saved: str | bytes) -> str:
 def as_typed(saved: bytes) -> bytes:
     """Convert text that has a byte order mark, or is in UTF-16, to plain UTF-8 without surrounding whitespace.
     Anything else, such as random bytes, is returned unchanged. All releases must agree on the result."""
-    encoding = json.detect_encoding(saved)
+    encoding = json.detect_encoding(saved)  # works for any text: it looks at byte order marks and null bytes
     if encoding == "utf-8":
         return saved
     padding = b"\n" * (len(saved) % 2)  # `strip` cuts the last newline of big-endian UTF-16 in half

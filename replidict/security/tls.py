@@ -96,7 +96,7 @@ missing."""
 
 
 def file_versions(tls: TLS) -> FileVersions:
-    """Return the present versions of the three files."""
+    """Return a value that changes when one of the three files does, or None if one of them can't be examined."""
     try:
         stats = [os.stat(each) for each in (tls.cert, tls.key, tls.ca)]
     except OSError, TypeError:

@@ -155,12 +155,12 @@ class Clients:
             is_node_full = self._places.is_within_share(token_id, CLIENTS_MAX)
             idle = [each for each in self._clients.values() if each.idle]
             if is_node_full:
-                lack = f"{CLIENTS_MAX} clients, its maximum"
+                what_it_has = f"{CLIENTS_MAX} clients, its maximum"
             else:
-                lack = "no room for more clients with this token"
+                what_it_has = "no room for more clients with this token"
                 idle = [each for each in idle if each.token_id == token_id]
             if not idle:
-                self._disconnect_with_error(connection, f"this node has {lack}: try another node")
+                self._disconnect_with_error(connection, f"this node has {what_it_has}: try another node")
                 return
             longest_idle = min(idle, key=lambda client: client.active_at)
             self._drop(longest_idle.connection, "dropped", "a new client takes its place")
@@ -178,7 +178,8 @@ class Clients:
             self._on_over(number, pending.request)
 
     def on_message(self, number: int, request: Request, now: float) -> None:
-        """Accept a client's request, or disconnect the client if it exceeds a limit."""
+        """Pass a client's request to the listener. Disconnect the client instead if the request's id is invalid, the
+        node is not ready, or a limit is exceeded. If the client's token has ended, answer with that error."""
         client = self._clients[number]
         size = sum(map(_size_of, msgspec.structs.astuple(request)))
         if request.id in client.under_way or not request.id:
@@ -250,7 +251,7 @@ class Clients:
             return None
         current = self._access_of(token.id)
         if (error := token.access.refusal(current)) is not None:
-            return FailedAnswer(0, *pack(error))
+            return FailedAnswer(0, *pack(error))  # the caller fills in the id of the request
         if current is not None:
             client.token = TokenInUse(token.id, current)
         return None

@@ -216,7 +216,8 @@ class Dialing:
         return False
 
     def _targets_of(self, peer: Pair, host: str, port: int, now: float) -> list[Target]:
-        """Return the socket addresses of a peer, or an empty list while it has to wait for a lookup."""
+        """Return the socket addresses of a peer, or an empty list while it has to wait for a lookup. If the lookup is
+        slow or fails, return the result of the last one, if any. Raises `ReplidictError` if none can be used."""
         if self._loopback_only and not is_loopback(host):
             raise ReplidictError(
                 "it is not a loopback address, and this node connects to others only with secret= or tls="
@@ -273,7 +274,7 @@ class Dialing:
             )
 
     def take_refused(self) -> list[str]:
-        """Remove the probes that have finished. Returns the names of the peers that refuse connections."""
+        """Remove the finished probes, which are background calls of `refuses`. Returns the peers that refuse."""
         refused = []
         for address, probe in list(self.probes.items()):
             if probe.done():

@@ -399,7 +399,7 @@ class WireSession:
     def _decrypt_handshake(self, data: bytes | memoryview) -> bytes | memoryview:
         """Begin TLS if the peer does, and go on with the handshake once TLS is up. Returns the plain text."""
         first_byte = data[0]
-        if not self.heard:
+        if not self.heard:  # these are the peer's first bytes
             self._check_first_byte(first_byte)
         elif self.state is SessionState.AWAIT_TLS and self.tls is None:
             # The acceptor waits for the initiator to begin TLS. A `Refused` may come instead, whose first byte is 0.
@@ -465,7 +465,7 @@ class WireSession:
                 "protocol",
                 "the peer speaks another protocol: perhaps a node's own port and its HTTP port were mixed up",
             )
-        if self._security.mode == "tls" and self._called is None:
+        if self._security.mode == "tls" and self._called is None:  # this side has accepted the connection
             if first_byte != 0:  # otherwise `_check_mode` decides
                 self._begin_tls(self._security.server)
         elif (self.tls is not None) != (first_byte != 0):  # only one side speaks TLS
@@ -506,7 +506,7 @@ class WireSession:
         if self.farewell is not None:  # a non-member may send only its list of members
             return FIRST_INPUT_MAX_BYTES
         has_requests = self.is_client and not self.keeps_copy
-        if has_requests or self.token_id is not None:
+        if has_requests or self.token_id is not None:  # a client, or a process with a token
             return self._max_frame_bytes
         return FRAME_MAX
 
@@ -515,14 +515,14 @@ class WireSession:
         hello = self._read_hello(body)
         self._check_hello(hello)
         self._peers_hello = bytes(body)
-        if self._called is None:
+        if self._called is None:  # this side is the acceptor
             if hello.token_id:
-                self.names_token = True
+                self.names_token = True  # the owner looks the token up, and then calls `answer_token`
                 return
             self._send_hello()
         if self._security.mode == "secret":
             self.state = SessionState.AWAIT_TLS
-            if self._called is not None:
+            if self._called is not None:  # the initiator begins TLS
                 self._begin_tls(self._security.client)
         else:
             self._begin_proofs()
@@ -630,7 +630,7 @@ class WireSession:
         """Refuse a peer of another cluster. Only a client may leave out the cluster id."""
         me = self._me
         if self.is_client:
-            client = hello if self._called is None else me
+            client = hello if self._called is None else me  # the client is the side that has dialed
             if not client.cluster_id:
                 return
         elif not me.cluster_id:
@@ -664,7 +664,7 @@ class WireSession:
         own_name = self._me.address or "this client"
         if security.token is not None:
             return  # a node takes a token in every mode
-        if hello.token_id and self._called is None:
+        if hello.token_id and self._called is None:  # the peer has called this side with a token
             if hello.address or hello.node_id:
                 self._refuse("token", "a token is for programs: a member needs secret= or tls=")
             if self.tls is not None:

@@ -136,6 +136,7 @@ class LoopbackEntrance:
             self._check_proof(self._stop_waiting(fd), caller)
 
     def _check_proof(self, sock: socket.socket, caller: _Caller) -> None:
+        """Admit a caller that proves to have the key, and send it this side's proof. Refuse any other."""
         theirs, ours = _sides(self._key, caller.received[:SIZE], caller.nonce)
         if not hmac.compare_digest(caller.received[SIZE:], theirs.proof):
             self._warn(f"refused a process of this machine: it does not have the key in {self._file.name}")
@@ -143,7 +144,7 @@ class LoopbackEntrance:
             return
         with suppress(OSError):  # the connection's next owner notices that it has failed
             sock.sendall(ours.proof, NO_SIGPIPE)
-        self._admit(sock, None)
+        self._admit(sock, None)  # the id of its process is unknown
 
     def _stop_waiting(self, fd: int) -> socket.socket:
         """Stop waiting for a caller's proof, and return its socket."""

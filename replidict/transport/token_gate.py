@@ -90,7 +90,7 @@ class TokenGate:
         hello_at = self.waiting.pop(connection, now)
         assert session.peer is not None
         token_id = session.peer.token_id
-        if (verifier := self._listener.verifier_of(token_id)) is None:
+        if (verifier := self._listener.verifier_of(token_id)) is None:  # this node doesn't know the token
             if self._listener.fresh_as_of() >= hello_at:  # this node is not merely lagging behind
                 self._end(connection, session.token_refusal(UNKNOWN, self._listener.cluster_identity()))
             else:

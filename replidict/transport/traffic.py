@@ -71,7 +71,7 @@ class Traffic:
         """Send as much of a frame as the operating system accepts now, and queue the rest."""
         session = connection.session
         connection.sent_at = self._clock()
-        if connection.wants_write:
+        if connection.wants_write:  # earlier data is still waiting
             connection.queue(framed)
             return
         if len(framed) > CHUNK_BYTES:
@@ -202,6 +202,7 @@ class Traffic:
             self.handshakes_left -= 1
 
     def _flush(self, connection: SocketConnection) -> None:
+        """Send queued data, and poll the socket for writing only as long as some is left."""
         wanted_write = connection.wants_write
         try:
             connection.flush()

@@ -227,6 +227,7 @@ class UnixConnection:
         self._poller.subscribe(self._fd, self._on_event, mask)
 
     def _on_event(self, fd: int, mask: int) -> None:
+        """Handle a poll's event: write, read, and then tell the owner if the socket was writable or has failed."""
         if self.dead:
             return
         if mask & POLL_EVENT_TYPE.WRITE:

@@ -280,7 +280,7 @@ def test_a_forked_child_calls_nobody(old: OldCluster) -> None:
     old.open(0)
 
     def clients() -> list[Client]:
-        return [each for each in list(fork_hooks._own) if isinstance(each, Client) and not each.lost]
+        return [each for each in list(fork_hooks._to_close_in_child) if isinstance(each, Client) and not each.lost]
 
     wait_until(lambda: len(clients()) == 2, "both are told")
     telling = clients()
