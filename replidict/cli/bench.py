@@ -114,6 +114,7 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
 
 
 def _delete_keys(client: Client, prefix: str, has_written: bool) -> None:
+    """Delete the benchmark's keys. If that fails and some may be left, raise a `Failure` that says what to do."""
     try:
         listed = client.stream(msg.ListKeysRequest, prefix, after=None, limit=msg.PAGE_MAX, linearizable=True)
         for key in [key for part in listed for key in part.keys]:

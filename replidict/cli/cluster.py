@@ -65,6 +65,7 @@ def _status_fields(node: Status, asked_address: str) -> Iterator[tuple[str, obje
 
 
 def _cluster_fields(node: Status) -> Iterator[tuple[str, object]]:
+    """Like `_status_fields`, for the lines about the other members and the cluster as a whole."""
     peers = [address if address in node.connected else f"{address} (no connection)" for address in node.peers]
     yield "others", ", ".join(peers) or None
     yield "tolerates", _describe_failures(node.failure_tolerance)
@@ -84,6 +85,7 @@ def _cluster_fields(node: Status) -> Iterator[tuple[str, object]]:
 
 
 def _local_fields(node: Status) -> Iterator[tuple[str, object]]:
+    """Like `_status_fields`, for the lines that concern only this node."""
     yield "used by", ", ".join(f"process {pid}" for pid in node.attached) or None
     yield "log", f"{node.log_entries} {noun_for(node.log_entries, 'entry', 'entries')}, {size(node.log_bytes)}"
     yield "waits", f"{node.disk_wait * 1e3:.1f} ms for its disk, {node.gil_wait * 1e3:.1f} ms for the GIL"

@@ -126,16 +126,17 @@ class Checked:
             yield batch
 
     def _entries(self, only_numbered: bool) -> Iterator[msg.EncodedEntry]:
+        """Yield the entries for `batches`, with the time since the export taken off their ttls and delays."""
         where = "WHERE numbered" if only_numbered else ""
         rows = self._db.execute(f"SELECT key, value, ttl, job, wall, exported_at FROM entry {where} ORDER BY rowid")
         for key, value, ttl, encoded_job, wall_ms, exported_at in rows:
-            passed = self._seconds_since(exported_at)
+            elapsed_seconds = self._seconds_since(exported_at)
             if ttl is not None:
                 until_deadline = wall_ms / 1000 - time.time() if wall_ms else ttl
-                ttl = max(min(ttl - passed, until_deadline), 0.001)
+                ttl = max(min(ttl - elapsed_seconds, until_deadline), 0.001)  # a ttl must be positive
             job = encoded_job and msgspec.msgpack.decode(encoded_job, type=msg.JobDetails)
-            if job and passed:
-                job = msgspec.structs.replace(job, delay=max(job.delay - passed, 0.0))
+            if job and elapsed_seconds:
+                job = msgspec.structs.replace(job, delay=max(job.delay - elapsed_seconds, 0.0))
             yield msg.EncodedEntry(key, value, ttl, job, wall_ms)
 
 

@@ -87,11 +87,11 @@ def _print_queues(queues: dict[str, JobCounts], as_json: bool) -> None:
 
 
 def _change_job(client: Client, prefix: str, number: int, change: Literal["retry", "cancel"], as_json: bool) -> None:
-    done = client.request(msg.ChangeJobRequest, prefix, number, change).held
-    if done or as_json:
+    was_changed = client.request(msg.ChangeJobRequest, prefix, number, change).held
+    if was_changed or as_json:
         outcome = "is waiting again" if change == "retry" else "is cancelled"
-        print_result(as_json, {"done": done}, f"job {number} of {prefix!r} {outcome}")
-    if not done:
+        print_result(as_json, {"done": was_changed}, f"job {number} of {prefix!r} {outcome}")
+    if not was_changed:
         _hint_at_queues(client, prefix)
         kind = "failed job" if change == "retry" else "job"
         raise Failure(f"the queue {prefix!r} has no {kind} {number}")
@@ -103,7 +103,7 @@ def _retry_all(client: Client, prefix: str, as_json: bool) -> None:
     count = 0
     with progress("Retrying") as show:
         for done, number in enumerate(numbers, 1):
-            count += client.request(msg.ChangeJobRequest, prefix, number, "retry").held
+            count += client.request(msg.ChangeJobRequest, prefix, number, "retry").held  # True if it was retried
             show(done / len(numbers))
     if count or as_json:
         text = f"{counted(count, 'job')} of {prefix!r} {'is' if count == 1 else 'are'} waiting again"

@@ -60,6 +60,7 @@ SILENT = {"set", "delete", "serve", "lock"}
 
 @cache
 def _load_command(name: str) -> click.Command:
+    """Import a command. It, or each of its subcommands, is wrapped so that errors and usage mistakes get a message."""
     module, function = _DEFINED_AT[name].split(".")
     command: click.Command = getattr(import_module(f"replidict.cli.{module}"), function)
     for each in command.commands.values() if isinstance(command, click.Group) else [command]:
@@ -155,6 +156,7 @@ class _Commands(click.Group):
 
     @override
     def make_context(self, *arguments: Any, **named: Any) -> click.Context:
+        """Parse the command line as click does, but explain a `--node` that comes before the command."""
         prepare_streams()
         with errors_as_messages():  # --help and --version print here
             try:
@@ -172,6 +174,7 @@ class _Commands(click.Group):
 
     @override
     def invoke(self, ctx: click.Context) -> Any:
+        """Run the command. Errors become messages without credentials, and common wrong options get a hint."""
         with _hiding_credentials_in(ctx.meta["replidict.words"]), errors_as_messages():
             try:
                 return super().invoke(ctx)

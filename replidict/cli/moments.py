@@ -85,10 +85,10 @@ def _parse_time(text: str, now: dt.datetime) -> dt.datetime:
 
 def _time_of_day(match: re.Match[str]) -> dt.time:
     hour = int(match["hour"])
-    if half := match["half"]:
+    if am_or_pm := match["half"]:
         if not 1 <= hour <= 12:
             raise ValueError(match[0])
-        hour = hour % 12 + (12 if half.lower() == "pm" else 0)
+        hour = hour % 12 + (12 if am_or_pm.lower() == "pm" else 0)
     fraction = match["fraction"] or ""
     microseconds = int(fraction[:6].ljust(6, "0"))
     return dt.time(hour, int(match["minute"]), int(match["second"] or 0), microseconds)
@@ -144,7 +144,7 @@ def _parse_date(text: str, today: dt.date) -> dt.date:
             dates.add(dt.datetime.strptime(text, form).date())
         with suppress(ValueError):  # logs often leave out the year
             day = dt.datetime.strptime(f"{text} {today.year}", form).date()
-            is_last_year = (day - today).days > 182
+            is_last_year = (day - today).days > 182  # it would be more than half a year ahead
             dates.add(day.replace(year=day.year - 1) if is_last_year else day)
     if len(dates) > 1:
         raise _Unclear(f"is ambiguous: write the date as {min(dates)} or {max(dates)}")
@@ -156,16 +156,16 @@ def _parse_date(text: str, today: dt.date) -> dt.date:
 def _with_offset(given: dt.datetime, abbreviation: str = "") -> dt.datetime:
     """Return a time with its offset from UTC. A time without a zone is local, and `abbreviation` may say whether it is
     daylight saving time. Refuses a time that the clocks have shown twice, or never."""
-    readings = {}
+    candidates = {}
     for fold in (0, 1):
         seconds = given.replace(fold=fold).timestamp()
         local = dt.datetime.fromtimestamp(seconds, dt.UTC).astimezone(given.tzinfo)
         was_on_clocks = local.timetuple()[:6] == given.timetuple()[:6]  # from the year to the second
         if was_on_clocks and abbreviation in ("", local.tzname()):
-            readings[seconds] = local
-    if not readings:
+            candidates[seconds] = local
+    if not candidates:
         raise _Unclear("doesn't exist in that time zone, because of daylight saving time: add an offset such as +01:00")
-    if len(readings) > 1:
-        both = " or ".join(f"'{each}'" for each in readings.values())
+    if len(candidates) > 1:
+        both = " or ".join(f"'{each}'" for each in candidates.values())
         raise _Unclear(f"is ambiguous, because the clocks were set back: give {both}")
-    return readings.popitem()[1]
+    return candidates.popitem()[1]

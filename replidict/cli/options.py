@@ -34,6 +34,7 @@ class _Path(click.Path):
 
     @override
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Convert a path as click does, but refuse an empty one, and expand `~`."""
         if not value:
             self.fail("the path is empty: it may be a shell variable that is not set", param, ctx)
         try:

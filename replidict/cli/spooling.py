@@ -22,8 +22,8 @@ class Output:
 
     def __init__(self) -> None:
         self._out = sys.stdout.buffer
-        self._overflow: IO[bytes] | None = None
-        self._pipe: int | None = None
+        self._overflow: IO[bytes] | None = None  # the temporary file, once the reader has paused
+        self._pipe: int | None = None  # the descriptor of standard output, unless it is a regular file
         with suppress(OSError):  # raised if the stream has no file descriptor
             descriptor = self._out.fileno()
             if not stat.S_ISREG(os.fstat(descriptor).st_mode):

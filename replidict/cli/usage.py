@@ -44,6 +44,7 @@ def usage(prefix: str, as_json: bool, node: NodeOptions) -> None:
 
 
 def _print_usage(prefix: str, groups: Sequence[Usage], quotas: list[Quota]) -> None:
+    """Print a table of the first `ROWS_MAX` groups of keys under `prefix`, and one line for the other groups."""
     total = sum(each.used_bytes for each in groups)
     rows = []
     for group in groups[:ROWS_MAX]:

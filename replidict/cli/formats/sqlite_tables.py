@@ -219,6 +219,7 @@ def write_table(path: Path, entries: Iterable[msg.EncodedEntry]) -> int:
 
 
 def _row_of(entry: msg.EncodedEntry, exported_at: float) -> dict[str, Any]:
+    """Return the row of an exported table for this entry. A key that is not text is stored as JSON, like the value."""
     fields = fields_of(entry, exported_at)
     key = fields["key"]
     is_text = isinstance(key, str)

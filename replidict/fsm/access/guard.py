@@ -138,9 +138,9 @@ class TokenGuard:
         self._coordination = keys.coordination
         self.token = token
         self._access = token.access
-        self._new_requests = 0
-        self._sum_bytes = 0
-        self._new_series: set[str] = set()
+        self._new_requests = 0  # how many requests for locks and jobs this batch has made
+        self._sum_bytes = 0  # the size of the huge numbers that its increments have added up
+        self._new_series: set[str] = set()  # the prefixes of the queues and streams that it creates
 
     def admit(self, operation: cmd.Operation) -> cmd.Operation | None:
         """Return the operation to perform, or None if it is to have no effect and the result None.

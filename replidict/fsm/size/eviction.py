@@ -168,7 +168,7 @@ class Evictor:
             _, own_evictable_bytes, _ = table.measure(growth, self._keys.items)
             if excess <= account.evictable_bytes - own_evictable_bytes:
                 return Eviction(account, victims, freed, is_draining=True)
-        if added_bytes > ttl_bytes:
+        if added_bytes > ttl_bytes:  # it does more than give keys a ttl
             raise OverQuota(_why_refused(account, added_bytes, access, may_evict))
         return None
 
@@ -218,6 +218,7 @@ class Evictor:
 
 
 def _why_refused(account: Account, added: int, access: Access | None, may_evict: bool) -> str:
+    """Return the message for a write that exceeds a quota. It shows the usage only to a caller who may read it."""
     text = f"the quota of the keys that begin with {brief(account.prefix)} has no room for {added:,} more bytes"
     if access is None or access.may_read(account.prefix):
         text += f" ({account.used_bytes:,} of {account.row.max_bytes:,} are used)"

@@ -145,7 +145,7 @@ class Growth:
         if not isinstance(total, bytes):
             return  # the increment fails
         is_new_with_ttl = old_value is None and op.needs_time()
-        self._store(key, op.key, total, expires=True if is_new_with_ttl else None)
+        self._store(key, op.key, total, expires=True if is_new_with_ttl else None)  # None keeps the expiry
 
     def _transact(self, op: cmd.Transact) -> None:
         """Record the changes of a transaction: first those to ordinary keys, and then its jobs and stream entries."""

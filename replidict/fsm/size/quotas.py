@@ -260,7 +260,7 @@ class QuotaTable:
 
     def before_change(self, key: Hashable, present: Item | None) -> None:
         """Subtract a key whose value, ttl or lease is about to change. `settle` adds it again."""
-        if self.make_room:
+        if self.make_room:  # the operation has planned evictions, which come before its first change
             self.make_room()
             self.make_room = None
         if present is not None and key not in self._changing and (account := self.account_of(key)):
