@@ -190,11 +190,11 @@ class CopyThread(OwnThread):
         while not self.stopping:
             self.turns += 1
 
-            # 1. Sleep until the copy's next timer, or until the interpreter's switch interval is to be restored.
+            # 1. Sleep until the copy's next timer, or until the periodic work must be done.
             waker.sleeping = True  # before looking for work, so that work that is queued later wakes this thread
             pause_for_fork()  # waits if another thread is about to fork
             step_due = copy.idle_until()
-            seconds_left = min(step_due, gil.restore_at) - clock()
+            seconds_left = min(step_due, gil.restore_at, next_directory_check) - clock()
             poll(max(min(seconds_left, LONGEST_PAUSE), 0.0))  # also handles incoming messages
             if self._abandoned:  # this is a forked child, which must not run the parent's node
                 break

@@ -1,0 +1,29 @@
+"""The thread that runs a node."""
+
+from itertools import pairwise
+from math import inf
+from unittest import mock
+
+from replidict.local_copy import loop
+
+
+def test_the_directory_is_checked_each_second_while_no_timer_is_due(monkeypatch):
+    """Until that check restores a deleted lock file, a second process could take it. A message that wakes the thread
+    shortly before the check must not put the check off."""
+    now = 0.0
+    message_times = [0.75, 1.5]
+    checked_at = []
+
+    def poll(seconds):
+        nonlocal now
+        now += seconds
+        if message_times and message_times[0] < now:
+            now = message_times.pop(0)
+        thread.stopping = now >= 4
+
+    copy = mock.Mock(gil=mock.Mock(restore_at=inf, due=inf, is_busy=False), idle_until=lambda: inf)
+    copy.consensus.poller.poll = poll
+    monkeypatch.setattr(loop, "clock", lambda: now)
+    thread = loop.CopyThread(copy, loop.Waker(), mock.Mock(), mock.Mock(), check=lambda: checked_at.append(now))
+    thread._step_until_stopped()
+    assert {later - earlier for earlier, later in pairwise(checked_at)} == {loop.CHECK_EVERY}
