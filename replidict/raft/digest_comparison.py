@@ -116,8 +116,10 @@ class DigestComparison:
 
     def _is_due(self, now: float) -> bool:
         """Leader: whether the pause after the last comparison is over, and the state has changed since."""
-        if now < self._next_comparison_at:
-            return False
+        return now >= self._next_comparison_at and self.is_outdated()
+
+    def is_outdated(self) -> bool:
+        """Leader: whether the state has changed since the last comparison."""
         return self.latest is None or self._state.last_applied > self.latest.index
 
     def _begin_comparison(self, now: float) -> None:

@@ -11,6 +11,7 @@ from replidict.api.core import DictCore
 from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.node.memory_guard import MemoryGuard
 from replidict.options import MiB
+from replidict.raft import digest_comparison
 from replidict.testing.simulator.programs import ProgramLoop
 from tests.simulator.connected import both_ways, wait
 from tests.simulator.machines import World
@@ -106,6 +107,16 @@ def test_a_delayed_job_is_handed_out_on_time(cluster):
     cluster.run(jobs.put("job", delay=1.55))
     worker = cluster.loop.create_task(jobs.get())
     assert cluster.seconds_until(worker.done) == pytest.approx(1.55, abs=SOON)
+
+
+def test_the_digest_follows_a_change_within_its_interval(cluster):
+    """The write comes just after a comparison, so the next one has to wait, and has no timer."""
+    comparison = cluster.leader.node.engine.digest_comparison
+    state = cluster.leader.node.engine.state
+    for number in range(5):  # the timer of an unrelated part may come in time for some of them
+        cluster.run(cluster.a.set("key", number))
+        waited = cluster.seconds_until(lambda: comparison.latest.index == state.last_applied)
+        assert waited <= digest_comparison.INTERVAL + HEARTBEAT + SOON
 
 
 def test_a_lease_is_renewed_while_it_is_held_and_ends_on_time(cluster):
