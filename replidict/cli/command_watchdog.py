@@ -9,7 +9,8 @@ Rules:
    the command, whatever its process group or session. Elsewhere, it can only reach the command's process group.
 2. `replidict` sends the command with its environment and the first deadline, and then later deadlines. The end of that
    pipe is the order to kill. The watchdog exits once everything has ended. Messages are JSON, with bytes in hex.
-3. The reports are ("ready", 0), ("started", the command's id), ("failed", errno) and ("changed", a wait status).
+3. The reports are ("ready", 0), ("started", the command's id), ("failed", errno), ("late", 0) if the first deadline
+   has passed before the command could start, and ("changed", a wait status).
 """
 
 import errno
@@ -231,9 +232,9 @@ def run() -> None:
             for number in signal.SIGINT, signal.SIGCHLD, signal.SIGPIPE, signal.SIGXFSZ:  # the ones that were changed
                 signal.signal(number, signal.SIG_IGN if number in ignored else signal.SIG_DFL)
             signal.pthread_sigmask(signal.SIG_SETMASK, original_mask)
-            while time.clock_gettime(CLOCK) >= deadline:  # too late to start: the watchdog is about to kill this child
-                signal.pause()
-            _execute(path, command, environment)
+            if time.clock_gettime(CLOCK) < deadline:
+                _execute(path, command, environment)
+            send(reports, ("late", 0))  # the watchdog may have a later deadline by now, so it may never kill this child
         except (OSError, ValueError) as error:  # the latter for an empty name
             send(reports, ("failed", getattr(error, "errno", errno.ENOENT)))
         finally:

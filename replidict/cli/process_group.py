@@ -40,7 +40,8 @@ NOTICE_AFTER = 3.0
 
 
 class WatchdogEnded(Exception):
-    """The watchdog has ended before the command did. The message says what became of the command, and why."""
+    """The watchdog has ended before the command did, or would not start it. The message says what became of the
+    command, and why."""
 
 
 class ProcessGroup:
@@ -231,6 +232,8 @@ class ProcessGroup:
                 self._command_pid = pid
             case "failed", int(number):
                 raise OSError(number, os.strerror(number))
+            case "late", _:
+                raise WatchdogEnded("was not run, because it could not be started in time: use a longer --ttl")
             case "changed", int(status) if os.WIFSTOPPED(status):
                 self._stopped_by = os.WSTOPSIG(status)
             case "changed", int(status):

@@ -430,6 +430,29 @@ def test_exiting_with_0_for_lack_of_renewals_is_no_success(d, start):
     assert process.wait(60) == LOCK_LOST and "exited with status 0" in process.stderr.read()
 
 
+def test_a_command_that_starts_after_its_deadline(d, tmp_path, monkeypatch):
+    """On a machine that stalls, the first deadline may pass before the command starts, although the lock is renewed
+    meanwhile. The command is then not run, and `replidict` ends and releases the lock."""
+    from replidict.cli import command_watchdog
+
+    order = lock_module.ProcessGroup._order
+
+    def order_too_late(group, message):
+        if isinstance(message, tuple):
+            *start, deadline = message
+            group._watchdog.send_signal(signal.SIGSTOP)  # until it has both orders
+            command_watchdog.send(group._orders.fileno(), (*start, 0.0))
+            command_watchdog.send(group._orders.fileno(), deadline)
+            group._watchdog.send_signal(signal.SIGCONT)
+        else:
+            order(group, message)
+
+    monkeypatch.setattr(lock_module.ProcessGroup, "_order", order_too_late)
+    result = run(d, "lock", "job", "--ttl", "600", "--", "touch", str(tmp_path / "ran"))
+    assert result.exit_code == LOCK_LOST and "was not run" in result.stderr
+    assert not (tmp_path / "ran").exists() and not d.locks()
+
+
 def test_a_paused_replidict(d, start):
     """If `replidict` is paused and can't renew its lease, the command's processes are still killed. Once it is resumed,
     it reports a lost lock."""
