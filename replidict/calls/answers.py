@@ -71,7 +71,7 @@ def finds_nothing(machine: StateMachine, query: q.Query) -> bool:
             was_destroyed = machine.coordination.queues.numbering.last_destroyed(prefix) > 0
             return not was_destroyed and machine.few_under(entry_prefix(prefix)) == []
         case q.Pairs(bytes(packed_prefix), limit=1, values=False):
-            return machine.few_under(q.unpack_text(packed_prefix)) == []
+            return machine.few_under(q.unpack_text(packed_prefix)) == []  # it returns None if it can't tell quickly
     return False
 
 
@@ -82,24 +82,26 @@ def row_of(machine: StateMachine, item: Item, values: bool = True, job: JobRecor
     if (expiring := leases.expiring.get(item.position)) is None:
         return Row(item.key, value, item.revision, item.position, None, None, job)
     deadline = leases.deadline(item.position)
-    lease = None if expiring.lease is None else 0  # the holder of a token must not learn its number
+    lease = None if expiring.lease is None else 0  # 0 for any lease: a token's holder must not learn its number
     own_deadline = None if lease is None else leases.expiry(item.position)[0]
     return Row(item.key, value, item.revision, item.position, deadline, lease, job, expiring.wall_ms, own_deadline)
 
 
 def _answer_find(copy: DictCopy, query: q.Find) -> Answer:
+    """Look up the query's keys. If it has a transaction's earlier reads (`expected`), also say what has changed."""
     machine = copy.machine
     expected = query.expected
     changed = None
     items = machine.items if in_node_thread() else machine.readable  # partial copies don't hide expired keys
     rows = [row_of(machine, item) for key in canonical_keys(query.keys) if (item := items.get(key)) is not None]
-    if expected is not None:
+    if expected is not None:  # `read_at=-1` has the ranges checked in any case
         reads = cmd.TransactUnder(expected.checks, [], expected.whole, ranges=expected.ranges, read_at=-1)
         changed = conflicts_under(machine, reads)
     return Answer(revision=machine.revision, rows=rows, count=len(items), changed=changed)
 
 
 def _answer_pairs(copy: DictCopy, query: q.Pairs) -> Answer:
+    """Return a page of the str keys with the query's prefix or, if that is None, all keys of the dict."""
     machine = copy.machine
     if query.prefix is None:
         revision = machine.settled
@@ -150,7 +152,7 @@ def _answer_entries(copy: DictCopy, query: q.ReadEntries) -> Answer:
     after = query.after
     newest_number = last_of(copy, prefix)
     if query.since is not None:
-        after = newest_number
+        after = newest_number  # go back from there to the last entry that was not written after `since`
         while (item := machine.find(key_of(prefix, after))) is not None and item.revision > query.since:
             after -= 1
     rows = [row_of(machine, item, query.values) for _, _, item in entries_of(copy, prefix, after, query.limit)]
@@ -163,6 +165,7 @@ def _answer_count_entries(copy: DictCopy, query: q.CountEntries) -> Answer:
 
 
 def _answer_count_jobs(copy: DictCopy, query: q.CountJobs) -> Answer:
+    """Count the jobs of one queue or, with `nested`, of each queue under the prefix, by the rest of its name."""
     outer_prefix = q.unpack_text(query.prefix)
     if not query.nested:
         return Answer(job_counts={"": counts_of(copy, outer_prefix)})

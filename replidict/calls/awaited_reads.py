@@ -29,8 +29,9 @@ def ask_without_waiting(copy: DictCopy, query: queries.Query, seconds: float | N
     raise an error that says what to use instead."""
     if copy.access is not None:
         check_query(copy.access, query)
-    if (current := _reading.current) is not None and current[0] is copy:
-        return current[1].ask(query)
+    reading_copy, answers = _reading.current or (None, None)
+    if answers is not None and reading_copy is copy:
+        return answers.ask(query)
     if isinstance(query, queries.Find) and query.keys:
         problem = f"the key {brief(decode_key(query.keys[0]))} is not copied"
         instead = "`await a.get(key)`, `await a.read(function)` or, for a transaction, `await a.transact(function)`"

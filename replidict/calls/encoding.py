@@ -61,7 +61,7 @@ def encoded_value(value: object, codec: Codec, options: Options) -> bytes:
         data = encode(value, max_bytes + MEASURED_EXCESS) if codec is DEFAULT_CODEC else codec.encode(value)
     except Oversized as error:
         raise _too_large(f"at least {error.least_bytes}", max_bytes) from None
-    if len(data) > max_bytes and (size := len(without_label(data))) > max_bytes:
+    if len(data) > max_bytes and (size := len(without_label(data))) > max_bytes:  # a codec's label doesn't count
         raise _too_large(str(size), max_bytes)
     return data
 

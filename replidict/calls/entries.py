@@ -74,7 +74,7 @@ def counts_of(copy: DictCopy, prefix: str) -> tuple[int, int, int, int]:
     for _ in range(PAUSES):
         settled = machine.settled
         index = machine.coordination.queues.indexes.get(prefix)
-        if index is None:
+        if index is None:  # no queue has been created under this prefix
             _refuse_stream(copy, prefix)
             return length_of(copy, prefix), 0, 0, 0
         counts = index.counts()
@@ -128,6 +128,6 @@ def _job(copy: DictCopy, prefix: str, number: int) -> tuple[JobRecord, Item] | N
     if item is None:
         return None
     job = queues.jobs.get(item.position)
-    if job is None:
+    if job is None:  # an imported entry counts as a new job, but only until the queue is created
         return None if prefix in queues.series else (JobRecord(prefix, number, 0), item)
     return copying.copy(job), item

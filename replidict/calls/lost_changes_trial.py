@@ -39,6 +39,7 @@ def require_checks() -> None:
 
 @cache
 def _checks_work() -> bool:
+    """Whether the checks stop each sample function that loses a change, and none of the correct ones."""
     wrong = _append, _assign_item, _append_after_await, _add, _replace_variable
     right = _count, _append_and_store, _reuse_variable
     try:

@@ -43,18 +43,18 @@ class OutsideReads:
         revision = revision_in(item)
         with suppress(EncodingError):  # the key is too long to be stored, so it stays absent
             if reads.is_local(key):
-                self._repeat(lambda: revision_in(reads.find(key)) == revision)
+                self._check_by_rereading(lambda: revision_in(reads.find(key)) == revision)
             elif (encoded := reads.encode_lookup(key)) is not None:
-                self.checks[encoded, revision] = None
+                self.checks[encoded, revision] = None  # only the node has it, so it is checked at the end
 
     def add_listing(self, prefix: str, items: Mapping[Hashable, Item], revision: int) -> None:
         """Add a listing of all keys with a prefix. The dict had at least this `revision` when it was made."""
         reads = self._reads
         if reads.is_local(prefix) and prefix:
-            self._repeat(lambda: summary(reads.everything(prefix).values()) == summary(items.values()))
-        elif reads.is_local(prefix):
-            self._repeat(lambda: reads.sees_whole_dict_at(revision))
-        elif prefix:
+            self._check_by_rereading(lambda: summary(reads.everything(prefix).values()) == summary(items.values()))
+        elif reads.is_local(prefix):  # the whole dict, which this process copies
+            self._check_by_rereading(lambda: reads.sees_whole_dict_at(revision))
+        elif prefix:  # only the node has these keys, so they are checked at the end
             self._add_range(range_of_page(prefix, None, None, reverse=False), items.values(), revision)
         else:
             self.add_whole(revision)
@@ -66,7 +66,7 @@ class OutsideReads:
     def add_count(self, prefix: str, count: int) -> None:
         """Add a count of the keys with a prefix."""
         reads = self._reads
-        self._repeat(lambda: count == (len(reads.everything(prefix)) if prefix else reads.count([])[0]))
+        self._check_by_rereading(lambda: count == (len(reads.everything(prefix)) if prefix else reads.count([])[0]))
 
     def add_page(
         self, prefix: str, after: str | None, limit: int | None, reverse: bool, page: list[tuple[str, Item]], at: int
@@ -79,7 +79,7 @@ class OutsideReads:
             return summary([item for _, item in own_page]) == summary(items)
 
         if self._reads.is_local(prefix):
-            self._repeat(has_same_page)
+            self._check_by_rereading(has_same_page)
         elif limit != 0:
             last_of_full_page = page[-1][0] if len(page) == limit else None
             self._add_range(range_of_page(prefix, after, last_of_full_page, reverse), items, at)
@@ -98,7 +98,7 @@ class OutsideReads:
         else:
             self.add_whole(revision)
 
-    def _repeat(self, has_same_result: Callable[[], bool]) -> None:
+    def _check_by_rereading(self, has_same_result: Callable[[], bool]) -> None:
         """Make a read again, through the transaction. If it has another result, the transaction can't commit."""
         with suppress(Changed):
             if not has_same_result():
@@ -120,6 +120,7 @@ class CheckedKeyspace(Keyspace):
 
     @override
     def count(self) -> int:
+        """Count the keys, and make the transaction depend on that number, or else on the keys themselves."""
         if self._outside_reads.can_count(self.prefix):
             count = super().count()
             self._outside_reads.add_count(self.prefix, count)
@@ -134,6 +135,7 @@ class CheckedKeyspace(Keyspace):
     def pairs(
         self, prefix: str, after: str | None, limit: int | None, reverse: bool = False, *, values: bool = True
     ) -> tuple[int, list[tuple[str, Item]]]:
+        """Return a revision and a page of pairs, and make the transaction depend on that page."""
         revision, page = super().pairs(prefix, after, limit, reverse, values=values)
         full_after = None if after is None else self.prefix + after
         full_page = [(self.prefix + key, item) for key, item in page]

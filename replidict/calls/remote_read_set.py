@@ -110,6 +110,7 @@ class RemoteReadSet(ReadSet):
 
     @override
     def find(self, key: Hashable) -> Item | None:
+        """Like `ReadSet.find`, but a key that this process doesn't copy is read from the node, once."""
         is_copied = self._copy.copies(key)
         if not is_copied and self._copies:  # a listing omits forbidden keys, so they would seem absent
             self._copy.check_access(Touch("key", key, writes=False))
@@ -130,6 +131,7 @@ class RemoteReadSet(ReadSet):
 
     @override
     def fetch(self, keys: Iterable[Hashable]) -> None:
+        """Read those of these keys that need the node in one query, so that `find` then has them."""
         wanted = {}
         for key in keys:
             is_at_hand = self._copy.copies(key) or self.copy_with(key) is not None or key in self._seen
@@ -163,7 +165,7 @@ class RemoteReadSet(ReadSet):
         are_older = all(
             not isinstance(item, bytes) and item.revision <= self.revision <= revision for item in found.values()
         )
-        is_same_state = is_exact and revision == self.revision
+        is_same_state = is_exact and revision == self.revision  # not exact if a log entry was half applied
         if not (are_older or is_same_state):
             self._confirm()
 
@@ -173,6 +175,7 @@ class RemoteReadSet(ReadSet):
 
     @override
     def count(self, keys: Collection[Hashable]) -> tuple[int, int]:
+        """Return the node's number of keys, and how many of `keys` are absent. This depends on the whole dict."""
         self.fetch(keys)
         lacking = sum(self.find(key) is None for key in keys)
         self._needs_node = True
@@ -184,6 +187,7 @@ class RemoteReadSet(ReadSet):
 
     @override
     def page(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[tuple[str, Any]]:
+        """Like `ReadSet.page`, but note whether the node was needed, and keep the page for later calls of `find`."""
         if not prefix and limit is None:
             self.everything("")  # fetches a copy of all keys, from which the page is then read
         elif not self._copy.copies(prefix):
@@ -194,6 +198,7 @@ class RemoteReadSet(ReadSet):
 
     @override
     def _copy_all(self) -> Mapping[Hashable, Item]:
+        """Fetch all keys from the node. Raises `Changed` if they don't fit the earlier reads."""
         self._needs_node = True
         revision, items = self._keyspace.fetch_all()
         if (changed := self._compare_with(items, revision)) is not None:

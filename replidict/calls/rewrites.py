@@ -115,6 +115,7 @@ class Rewrites:
         """Record the changes up to a revision that the dict has reached, from archives or else from the node's memory.
         If some are in neither, return the revision after which that gap begins."""
         gap = yield from self._read_archives(waiter, revision)
+        # `_read_from_node` returns an error if the node has lost some of the changes after the archives' end.
         if self._position < revision and (yield from self._read_from_node(waiter, seconds)):
             if gap is None and self._position < revision:
                 gap = self._position
@@ -147,7 +148,7 @@ class Rewrites:
 
     def catch_up(self, waiter: Waiter, seconds: float) -> Steps[None]:
         """Record the changes since the last call. If they are lost, warn, and stop following the keys."""
-        if self.keys and (yield from self._read_from_node(waiter, seconds)):
+        if self.keys and (yield from self._read_from_node(waiter, seconds)):  # it returns an error if they are lost
             self.keys.clear()
             logger.warning(
                 "revert can't follow the writes after revision %d, which came during the call: if a key was created "

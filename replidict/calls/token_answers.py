@@ -138,7 +138,7 @@ def _answer_visible_keys(access: Access, copy: DictCopy, query: q.Pairs | q.Coun
 def _answer_if_unchanged(copy: DictCopy, query: q.Pairs | q.Count | q.Last, prefixes: tuple[str, ...]) -> Answer | None:
     """Combine the answers for these prefixes. Returns None unless they are all from one moment."""
     view = copy.machine.frozen_view(hide=False, if_small=True)  # it records the changes from now on
-    if view is None:
+    if view is None:  # the dict was always in the middle of a change
         return None
     answers = [answer_to(copy, replace(query, prefix=q.pack_text(prefix))) for prefix in prefixes]
     has_changed = any(type(key) is str and key.startswith(prefixes) for key in view.changed_keys())
