@@ -66,7 +66,7 @@ class Repairer:
             repair = Repair.begin(self._directory.path, finding, uuid.uuid4().hex, time.time())
             self._run(repair, security)
         except RepairRefusedError as refusal:
-            if repair is None or repair.record.stage == "asking":
+            if repair is None or repair.record.stage == "asking":  # no file has been changed yet
                 raise unrepaired(self._directory.path, finding, str(refusal)) from None
             raise _unfinished(repair, refusal) from None
 
@@ -157,7 +157,7 @@ class _LeaderSearch:
                 self._reasons[address] = printable(verdict.why, REASON_MAX)
             if verdict.leader is not None:
                 self._addresses.add(verdict.leader)
-            if verdict.outcome != "elsewhere":
+            if verdict.outcome != "elsewhere":  # only a leader that can help gives another outcome
                 leaders_verdict = verdict
                 self._leader = address
         return leaders_verdict

@@ -53,7 +53,7 @@ class RivalCheck:
         self._identity = node.store.member.identity
         self._id_and_address = self._identity.node_id, self._identity.address  # copies of a directory share the id
         self._origin = node.engine.lineage().origin
-        self._wait = min(Timeouts.of(state.options).handshake, timeout / 3)
+        self._step_timeout = min(Timeouts.of(state.options).handshake, timeout / 3)
         self._lookup: Call[None] | None = None
         self._addresses = frozenset[str]()  # of the other nodes
         self._is_listed = False  # whether the source lists this node
@@ -63,10 +63,10 @@ class RivalCheck:
         majority within a moment."""
         if self._lookup is None or self._lookup.done():
             self._lookup = CallInThread(self._look_up, f"{OWN_THREADS}discover", calls_program=True)
-        if self._lookup.wait(self._wait):
+        if self._lookup.wait(self._step_timeout):
             self._lookup.result()
         rivals = self._ask_all(self._addresses, keep=self._is_rival)
-        deadline = clock() + self._wait
+        deadline = clock() + self._step_timeout
         while rivals:
             if clock() >= deadline or not all(map(self._may_give_way, rivals.values())):
                 self._give_up(rivals)
@@ -89,7 +89,7 @@ class RivalCheck:
     def _ask_all(self, addresses: Iterable[str], keep: Callable[[Status], bool]) -> dict[str, Status]:
         """Ask these addresses in parallel, and return those answers that `keep` accepts."""
         give_up_if_cancelled()
-        deadline = clock() + self._wait
+        deadline = clock() + self._step_timeout
         calls = {each: CallInThread(partial(self._ask, each), f"{OWN_THREADS}discovery {each}") for each in addresses}
         for call in calls.values():
             call.join(max(deadline - clock(), 0.0))
@@ -100,7 +100,7 @@ class RivalCheck:
         """Return the status of the node at this address, if it has this dict in another cluster. Raises
         `StorageError` if that node's release is too old to be asked."""
         try:
-            with Client(address, security=self._security, timeout=self._wait, any_name=True) as client:
+            with Client(address, security=self._security, timeout=self._step_timeout, any_name=True) as client:
                 if (client.node_id, client.node_address) == self._id_and_address:
                     self._is_listed = True  # this node has reached itself, under another name
                 elif client.lineage.origin == self._origin:

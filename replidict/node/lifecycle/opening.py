@@ -100,7 +100,7 @@ def take_over_directory(path: str | os.PathLike[str], seconds: float = GIVE_WAY_
                 return directory
             if load.has_advanced():
                 deadline = clock() + seconds
-            if reply or clock() >= deadline:
+            if reply or clock() >= deadline:  # a reply without the lock's descriptors is a refusal
                 raise
             time.sleep(PAUSE)  # the node process may be starting or stopping
 
@@ -114,7 +114,8 @@ def ask_holder(path: str | os.PathLike[str], message: msg.Leave | msg.GiveWay) -
 
 
 def exchange(sock: socket.socket, message: msg.Leave | msg.GiveWay) -> tuple[bytes, list[int]]:
-    """Like `ask_holder`, on an open connection. Raises `OSError` if that fails."""
+    """Send a request to the process that has the directory's lock. Returns its reply, and the lock's descriptors if it
+    hands them over. Raises `OSError` if that fails."""
     sock.settimeout(GIVE_WAY_WITHIN)
     sock.sendall(frame(msg.encode(message)), NO_SIGPIPE)
     if sys.platform == "win32" or loopback.IS_USED:  # the lock can't be sent, so the other process releases it
@@ -158,7 +159,7 @@ def create_if_empty(directory: Directory, settings: NodeSettings, join: Joiner |
     address = settings.address
     if join is not None:
         return directory.create_database(address, partial(_join_cluster, directory, address, settings.listen, join))
-    if settings.finds_others and exists(directory.joining):
+    if settings.finds_others and exists(directory.joining):  # it has `peers=` or `discover=`, and had begun to join
         directory.create_database(address, partial(_resume_joining, directory, settings))
         return False
     has_created = directory.create_database(address, partial(_bootstrap, directory, settings))
@@ -183,7 +184,7 @@ def _resume_joining(directory: Directory, settings: NodeSettings) -> InitialStat
 
 def _bootstrap(directory: Directory, settings: NodeSettings) -> InitialState:
     """Return the initial state of a node that has an empty directory and no `join=`."""
-    if settings.finds_others:
+    if settings.finds_others:  # with `peers=` or `discover=`, it joins or creates a cluster later
         return without_cluster(uuid.uuid4().hex, Promises())
     if exists(directory.joining):
         error = ValueError(
@@ -214,7 +215,7 @@ def check_owner(store: Store, path: Path, settings: NodeSettings, security: Secu
     needs_recover = is_alone and not record.may_move
     if has_moved and (needs_recover or not can_move):
         raise wrong_address_error(path, stored_address, settings.address, is_alone)
-    is_member = record.promises is None and not record.has_promised_nothing
+    is_member = record.promises is None and not record.has_promised_nothing  # only a new node keeps `promises`
     if not is_member and not settings.finds_others:
         error = ValueError(
             f"{path} belongs to a node with peers= or discover= that is not a member yet, and other nodes may already "

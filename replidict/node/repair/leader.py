@@ -75,7 +75,7 @@ class RepairCoordinator:
         why = self._lacks_data(question, old_name) or self._too_old(question.address, Release(*question.release))
         if why:
             return RepairVerdict("elsewhere", why)
-        if question.new_id in state.committed_members.node_ids.values():
+        if question.new_id in state.committed_members.node_ids.values():  # the successor has been added
             return self._admit(question)
         if (why := self._why_wait(question, old_name)) is not None:
             return RepairVerdict("later", why)
@@ -96,7 +96,8 @@ class RepairCoordinator:
         return next((name for name, member_id in ids_by_name.items() if member_id == node_id), None)
 
     def _lacks_data(self, question: RepairQuestion, name: str | None) -> str | None:
-        """Return why this leader's data can't replace that of the damaged node, or None if it can."""
+        """Return why this leader's data can't replace that of the damaged node, or None if it can. `name` is that
+        node's name among the members, or None if it is not one of them."""
         if question.origin != self._machine.origin.decode():
             return "it leads a cluster that was created anew, so this directory may have the only copy of the data"
         if not self._has_committed(question.applied, question.applied_term):

@@ -85,9 +85,10 @@ class Repair:
                     f"the file `mark`, which records how far the database has been written, can't be read: {error}"
                 ) from error
             mark = None  # as if its checksums were wrong
-        applied = (0, 0) if mark is None else (mark.applied, mark.applied_term)
+        applied, applied_term = (0, 0) if mark is None else (mark.applied, mark.applied_term)  # 0 if unknown
         folder = unused_folder(directory, new_id)
-        return cls(directory, RepairRecord("asking", old_node, new_id, now, printable(finding, 1000), *applied, folder))
+        record = RepairRecord("asking", old_node, new_id, now, printable(finding, 1000), applied, applied_term, folder)
+        return cls(directory, record)
 
     @classmethod
     def resume(cls, directory: Path) -> Repair | None:

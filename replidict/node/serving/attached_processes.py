@@ -201,6 +201,7 @@ class AttachedProcesses(CopyFeed[_Process]):
             sock.close()
 
     def _admit(self, sock: socket.socket, pid: int | None) -> None:
+        """Begin to read from a process that the entrance has checked, unless too many are connected."""
         engine = self._node.engine
         if len(self._processes) >= 2 * MOST:
             engine.state.warn("attaching", f"refused process {pid} of user {user_id()}: too many are connected")
@@ -235,7 +236,7 @@ class AttachedProcesses(CopyFeed[_Process]):
                 process.connection.end("it only answers requests")
             case msg.BecomeClient():
                 process.next_owner = self._clients
-                process.connection.send(msg.encode(msg.Reply(0)))
+                process.connection.send(msg.encode(msg.Reply(0)))  # an empty reply confirms it
                 process.connection.end("it has become a client")
             case _:
                 self._handle(process, message)
@@ -344,7 +345,7 @@ class AttachedProcesses(CopyFeed[_Process]):
             del self._processes[fd]
         for process in disconnected.values():
             self._end_feed(process)
-            self._last_summary = None
+            self._last_summary = None  # forces a new status report
             self._note_releases()
             if process.attached:
                 why = process.connection.why
@@ -386,7 +387,7 @@ class AttachedProcesses(CopyFeed[_Process]):
 
     @override
     def _announce(self, report: msg.NodeStatus, processes: Collection[_Process]) -> None:
-        super()._announce(report, processes)
+        super()._announce(report, processes)  # encodes the report as `_status`, and queues it for `processes`
         attached_processes = [each for each in self._processes.values() if each.attached]
         if self._node_process is not None and attached_processes:
             # A program may run once-per-machine work in the process whose `sharing` is "host". So report "host" to

@@ -48,7 +48,7 @@ class Gathering:
         return self._unsearched is None
 
     def advance(self) -> None:
-        """Search some more keys."""
+        """Search some more keys. `_edges` has the sorted starts and ends of the ranges, or is None for all keys."""
         pairs = [*islice(self._unsearched or (), SEARCH_AT_ONCE)]
         if len(pairs) < SEARCH_AT_ONCE:
             self._unsearched = None

@@ -108,13 +108,13 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         self._bytes_from_tokens = 0  # how much processes with a token have sent since the last step
 
     def add(self, connection: IncomingConnection) -> None:
-        """Serve a process that has authenticated."""
+        """Serve a process that has authenticated, unless its token was revoked meanwhile, or there are too many."""
         token = self._node.machine.coordination.tokens.by_id.get(connection.token_id or "")
         was_revoked = connection.token_id is not None and token is None  # since the handshake
         if was_revoked or len(self._processes) >= CONNECTED_MAX + WAITING_MAX:
             connection.close()
             return
-        if not self._processes:
+        if not self._processes:  # with the first process, begin to take steps, and discard the outdated status
             self._node.after_step += (self.step,)
             self._last_summary = None
             self._status = None

@@ -190,7 +190,7 @@ class EffectFeed(Feed):
         feeds = self._feeds
         history.follow()
         self._add_prefixes(map(unpack_text, subscription.prefixes))
-        if self._sent_index < 0 and subscription.resume is not None:
+        if self._sent_index < 0 and subscription.resume is not None:  # only before the first update
             self._resume = subscription.resume
         self.cancel(subscribed_numbers(subscription))
         for number, encoded_key in subscription.pins:
@@ -220,8 +220,9 @@ class EffectFeed(Feed):
             _add(self._feeds.of_prefix, prefix, self)
 
     def _start_of(self, watch: msg.Watched) -> int:
-        """Return the revision after which a watch begins. A watch "from now on" skips changes that the history has
-        dropped, unless the process's copy may still have shown the older values."""
+        """Return the revision after which a watch begins: the one that its caller has `wanted`, or else `after`, the
+        last one that the process has heard of. A watch "from now on" skips changes that the history has dropped,
+        unless the process's copy may still have shown the older values."""
         history = self._node.history
         if watch.wanted is not None:  # a revision that this node has not reached may be from another cluster
             return watch.wanted if watch.after < watch.wanted <= history.newest else watch.after
@@ -678,7 +679,8 @@ class EffectFeed(Feed):
             yield standing
 
     def _progress(self, is_whole: bool) -> fx.Progress:
-        """Return the effect that ends an update. It has the dict's settings only if they have changed."""
+        """Return the effect that ends an update. It has the dict's settings only if they have changed. `is_whole` says
+        that the update replaces the process's copy."""
         machine = self._machine
         feeds = self._feeds
         coordination = machine.coordination

@@ -63,7 +63,7 @@ class LogFeeds:
         self.may_copy_state = True
         store = self.node.store
         excess_bytes = store.log.bytes - LOG_RETAIN_BYTES
-        sent_indexes = [feed.sent for feed in self.catching_up if excess_bytes <= CATCH_UP * feed.state_bytes]
+        sent_indexes = [feed.sent for feed in self.catching_up if excess_bytes <= CATCH_UP * feed.state_bytes]  # rule 1
         if sent_indexes:
             store.wanted_after[self._kind] = min(sent_indexes)
         else:

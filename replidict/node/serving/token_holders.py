@@ -62,6 +62,7 @@ def check_message(access: Access, message: msg.FromConnected, size: int) -> None
         check_parts(message.command)
     if isinstance(message, msg.Connect) and message.subscribe is None:
         raise WireError("protocol", "a process with a token can't get the log")
+    # The right that the message needs, if any. One that is not listed counts as concerning the whole cluster.
     touch = MESSAGES.get(type(message), Touch("cluster", f"send the message {type(message).__name__}"))
     if touch is not None:
         access.check(touch)
@@ -79,7 +80,7 @@ def _count_ids(message: msg.FromConnected | None) -> int:
 def is_value(data: bytes) -> bool:
     """Check only the structure of a value, because decoding it could hold the GIL for seconds, as a set of numbers with
     the same hash does. A value of a custom codec can't be checked, because the node may not have that codec."""
-    if data.startswith(LABEL):
+    if data.startswith(LABEL):  # a custom codec's value: `LABEL`, a length byte, and a name of that length come first
         return len(data) > len(LABEL) and len(data) > len(LABEL) + data[len(LABEL)]
     try:
         _check_structure(data)

@@ -26,7 +26,7 @@ def _daemonize() -> None:
         raise NotImplementedError
     os.setsid()
     for number in map(int, os.listdir("/dev/fd")):
-        if number > 2:
+        if number > 2:  # keep the standard streams, which are the socket to the program
             os.closerange(number, number + 1)
     if os.fork():
         os._exit(0)
@@ -41,7 +41,7 @@ def _show_progress(channel: socket.socket, lock_file: int) -> None:
             cpu_time = time.process_time() - time.thread_time()
             if cpu_time >= cpu_time_shown + WORK:
                 cpu_time_shown = cpu_time
-                os.utime(lock_file, (began, time.time()))
+                os.utime(lock_file, (began, time.time()))  # after each `WORK` seconds of the other threads' CPU time
             time.sleep(WORK)
 
 
@@ -69,6 +69,7 @@ def _import_package(folder: str) -> None:
 
 
 def _main() -> None:
+    """Become a daemon, import the package from where the program has it, and run the node."""
     del sys.path[0]  # this file's folder
     _daemonize()
     channel, lock, folders = _receive()
@@ -85,7 +86,7 @@ def main_in_bundle() -> None:
     A one-file executable deletes its unpacked files when the program exits, and the node may outlive the program. So
     the daemon starts the executable once more, as an independent instance with its own files.
     """
-    if sys.argv[2] == "start":
+    if sys.argv[2] == "start":  # the arguments are the hook's option, "start" or "run", and the directory
         _daemonize()
         environment = os.environ | {"PYINSTALLER_RESET_ENVIRONMENT": "1"}
         os.execve(sys.executable, [sys.executable, sys.argv[1], "run", sys.argv[3]], environment)

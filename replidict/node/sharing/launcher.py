@@ -76,7 +76,7 @@ class NodeStart:
         the program's `discover=`, if that is a function. Raises `OSError` if the process can't be started."""
         self._path = directory.path
         self._output = b""
-        self._discover = discover_answers(source or list)
+        self._discover = discover_answers(source or list)  # without a function, `list()` gives no addresses
         self._lookup: CallInThread[bytes] | None = None
         try:
             self._channel = open_closed_in_child(_Channel)
@@ -184,13 +184,13 @@ def reap(pid: int | None) -> None:
         return
     deadline = clock() + PAUSE
     with suppress(ChildProcessError):
-        while pid and os.waitpid(pid, os.WNOHANG) == (0, 0) and clock() < deadline:
+        while pid and os.waitpid(pid, os.WNOHANG) == (0, 0) and clock() < deadline:  # (0, 0): it is still running
             time.sleep(0.001)
 
 
 def node_command() -> list[str] | None:
     """Return the command that starts a node process, without the directory, or None if this program can't start one."""
-    if loopback.IS_USED:
+    if loopback.IS_USED:  # on Windows, the directory's lock can't be passed to another process
         return None
     if (option := getattr(sys, "_replidict_node_option", None)) is not None:  # set by the hook for PyInstaller
         return [sys.executable, option, "start"]
