@@ -170,6 +170,7 @@ def test_a_finalizer_at_any_line_of_the_nodes_thread(tmp_path: Path, kind: str, 
     program = """
 import sys, threading, replidict
 seen, locks, leases, errors = set(), [], [], []
+is_closing = False
 names = ("local_copy/leases.py", "local_copy/locks.py", "replidict/runtime/threads.py", "stack_size.py", "api/locks.py")
 def trace(frame, event, _):
     if not frame.f_code.co_filename.endswith(names):
@@ -181,6 +182,8 @@ def trace(frame, event, _):
         try:
             exec(finalizer, {"d": d, "copies": copies, "with_lock": locks.pop(), "with_lease": leases.pop()})
         except replidict.ReplidictError as error:
+            if is_closing and isinstance(error, replidict.ClosedError):
+                return trace
             if type(error) is not (replidict.NotCommitted if "acquire" in finalizer else replidict.LockLost):
                 errors.append(error)
     return trace
@@ -200,6 +203,7 @@ for number in range(10):
     d.break_lock("broken", token=lock.held.token)
     assert lock.held.lost.wait(60)
     d.lease().revoke()
+is_closing = True
 d.close()
 assert len(seen) > 30, seen
 assert not errors, errors
