@@ -41,8 +41,9 @@ class Script:
                 history = runner_of(d).parts.history
                 history.worker.close()
                 history.worker.join(30)
+                temporary = shutil.ignore_patterns(".archive-*", "uploading-*")  # these may vanish during the copy
                 with standing_still(d):
-                    shutil.copytree(self.path, before_closing)
+                    shutil.copytree(self.path, before_closing, ignore=temporary)
         if killed:
             shutil.rmtree(self.path)
             before_closing.rename(self.path)
