@@ -439,9 +439,9 @@ def test_a_command_that_starts_after_its_deadline(d, tmp_path, monkeypatch):
 
     def order_too_late(group, message):
         if isinstance(message, tuple):
-            *start, deadline = message
+            words, _, takes_terminal, deadline = message
             group._watchdog.send_signal(signal.SIGSTOP)  # until it has both orders
-            command_watchdog.send(group._orders.fileno(), (*start, 0.0))
+            command_watchdog.send(group._orders.fileno(), (words, {}, takes_terminal, 0.0))  # fits into the pipe
             command_watchdog.send(group._orders.fileno(), deadline)
             group._watchdog.send_signal(signal.SIGCONT)
         else:
