@@ -13,7 +13,15 @@ from typing import Annotated
 import pytest
 from msgspec import Meta
 
-from replidict import EncodingError, LostChangeWarning, ReplicatedDict, ReplidictError, Transaction, TransactionConflict
+from replidict import (
+    DecodingError,
+    EncodingError,
+    LostChangeWarning,
+    ReplicatedDict,
+    ReplidictError,
+    Transaction,
+    TransactionConflict,
+)
 from tests.support.aio import in_a_loop
 from tests.support.clusters import QUICK, emptied
 from tests.support.concurrency import write_concurrently
@@ -406,6 +414,16 @@ def test_an_increment_that_fails_at_the_commit_writes_nothing(d):
             t["order"] = 1
             t.sub("b/", type=kind).increment(key, -1, returning=False)
     assert d == {"b/text": "many", "b/stock": 0}
+
+
+@pytest.mark.parametrize("has_codec", [True, False], ids=["custom codec", "ttl"])
+def test_a_sum_that_the_commit_computes_is_checked_against_the_type(tmp_path, has_codec):
+    """That also holds for the type int, whose other sums the nodes compute."""
+    with ReplicatedDict(tmp_path, options=QUICK, **({"codec": Pickled()} if has_codec else {})) as d:
+        d["b/n"] = 1.5
+        with pytest.raises(DecodingError, match="b/n"), d.transaction() as t:
+            t.sub("b/", type=int).increment("n", ttl=None if has_codec else 60, returning=False)
+        assert d["b/n"] == 1.5
 
 
 def test_a_counter_of_a_custom_codec_causes_no_conflict(tmp_path):
