@@ -55,7 +55,7 @@ def arguments_of(frame: FrameType) -> list[Any] | None:
     return arguments
 
 
-def reraise_signal() -> None:
+def reraise_if_from_signal() -> None:
     """If the exception that is being handled comes from a signal handler, raise what the handler has raised."""
     if (error := from_signal(sys.exception())) is not None:
         try:
@@ -71,5 +71,5 @@ class ignoring(suppress):
     def __exit__(self, kind: Any, error: Any, trace: Any) -> bool:
         if not super().__exit__(kind, error, trace):
             return False
-        reraise_signal()
+        reraise_if_from_signal()
         return True

@@ -40,7 +40,7 @@ from replidict.local_copy.waiting import Pending, Steps, Waiter, on_write, time_
 from replidict.messages.effects import Answer
 from replidict.messages.queries import Query
 from replidict.runtime.threads import in_node_thread
-from replidict.signals import from_signal, reraise_signal
+from replidict.signals import from_signal, reraise_if_from_signal
 from replidict.text import brief
 
 FIRST_PAUSE = 0.001
@@ -300,7 +300,7 @@ class Attempts:
     def check_error(self, body: Body) -> Steps[None]:
         """After the function has raised an error, find out whether it has read stale data. If so, `Body` suppresses the
         error. Data that matches this node's copy may still be stale, because the copy may lag behind the leader."""
-        reraise_signal()
+        reraise_if_from_signal()
         if body.state.has_read and not body.state.reads.stale():
             yield from body.catch_up(self._waiter, self.seconds())
 

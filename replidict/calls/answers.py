@@ -23,7 +23,7 @@ from replidict.local_copy.waiting import Steps, Waiter
 from replidict.messages import queries as q
 from replidict.messages.effects import Answer, Row
 from replidict.runtime.threads import in_node_thread
-from replidict.signals import reraise_signal
+from replidict.signals import reraise_if_from_signal
 
 
 def ask_query(waiter: Waiter, query: q.Query, seconds: float, linearizable: bool = False) -> Steps[Answer]:
@@ -136,7 +136,7 @@ def last_item(machine: StateMachine, prefix: str) -> Item | None:
         except RecursionError:
             raise
         except RuntimeError:  # the dict changed between the calls to `reversed` and `next`
-            reraise_signal()
+            reraise_if_from_signal()
 
 
 def _answer_holders(copy: DictCopy, query: q.Holders) -> Answer:

@@ -5,7 +5,7 @@ from itertools import islice
 
 from replidict.errors import ReplidictError
 from replidict.fsm.queues import ERROR_MAX
-from replidict.signals import reraise_signal
+from replidict.signals import reraise_if_from_signal
 from replidict.text import shortened
 
 SHOWN_MAX = 8
@@ -76,7 +76,7 @@ def _describe(error: BaseException) -> str:
     try:
         message = error.message if isinstance(error, BaseExceptionGroup) else str(error)
     except Exception:  # noqa: BLE001 -- the job must be given back, whatever the program's exception does
-        reraise_signal()
+        reraise_if_from_signal()
         message = ""
     return _cut(f"{type(error).__name__}: {message}" if message else type(error).__name__, ERROR_MAX)
 

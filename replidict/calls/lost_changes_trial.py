@@ -18,7 +18,7 @@ from replidict.calls.value_codec import ValueCodec
 from replidict.errors import LostChangeWarning, ReplidictError, TransactionConflict
 from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.options import Options
-from replidict.signals import reraise_signal
+from replidict.signals import reraise_if_from_signal
 
 ALLOW_VARIABLE = "REPLIDICT_ALLOW_LOST_CHANGES"
 
@@ -45,7 +45,7 @@ def _checks_work() -> bool:
     try:
         return all(map(_is_stopped, wrong)) and not any(map(_is_stopped, right))
     except Exception:  # noqa: BLE001 -- unknown bytecode may cause any error
-        reraise_signal()
+        reraise_if_from_signal()
         return False
 
 

@@ -15,7 +15,7 @@ from replidict.fsm.values.codec import Codec
 from replidict.local_copy.runner import ThreadRunner
 from replidict.options import Options
 from replidict.runtime.threads import clock, in_node_thread
-from replidict.signals import reraise_signal
+from replidict.signals import reraise_if_from_signal
 from replidict.status import Status
 
 FIRST_REPORT = 1.0
@@ -73,7 +73,7 @@ class RemoteRunner(ThreadRunner):
         try:
             super()._start()
         except (RuntimeError, OSError) as error:
-            reraise_signal()
+            reraise_if_from_signal()
             raise ReplidictError(f"{self._name}: no thread can be started: {error}") from error
 
     @override

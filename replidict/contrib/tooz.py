@@ -45,7 +45,7 @@ from replidict.contrib.opened import must_reconnect, open_dict
 from replidict.contrib.settings import settings_of
 from replidict.runtime.error_reports import HiddenArguments, hiding_credentials
 from replidict.runtime.files import is_folder
-from replidict.signals import reraise_signal
+from replidict.signals import reraise_if_from_signal
 
 PREFIX = "tooz/"
 """The default prefix of the keys, and of the names of locks."""
@@ -73,7 +73,7 @@ def _as_async_result[**P, Answer](call: Callable[P, Answer]) -> Callable[P, Coor
             with _as_tooz_errors():
                 future.set_result(call(*args, **named))
         except Exception as error:  # noqa: BLE001 -- `CoordAsyncResult.get` raises it
-            reraise_signal()  # only if a signal handler has raised the error
+            reraise_if_from_signal()
             future.set_exception(error)
         return CoordinatorResult(future)
 

@@ -11,7 +11,7 @@ from weakref import ref
 from replidict.fsm.outcomes import Item
 from replidict.fsm.values.equality import canonical_key_of, key_at
 from replidict.runtime.gil import yield_gil
-from replidict.signals import reraise_signal
+from replidict.signals import reraise_if_from_signal
 from replidict.text import without_contents
 
 PART = 1000
@@ -108,7 +108,7 @@ class FrozenView(FrozenMapping):
             try:
                 chunk = [*islice(pairs, PART)]
             except RuntimeError:  # "dictionary changed size"
-                reraise_signal()
+                reraise_if_from_signal()
                 break
             if self._keys_have_moved:  # check after reading: the flag is set before anything moves
                 break

@@ -30,7 +30,7 @@ from replidict.local_copy.interfaces import Consensus
 from replidict.local_copy.proposals import do_nothing
 from replidict.messages.effects import Answer, Row
 from replidict.messages.queries import Query, encode_query
-from replidict.signals import reraise_signal
+from replidict.signals import reraise_if_from_signal
 
 RETRY_PAUSE = 0.02
 """How long a read that found no leader waits before it asks for a read index again, in seconds. If this node becomes
@@ -77,7 +77,7 @@ class QueryRead(Read):
         try:
             self.encoded = encode_query(query)
         except (ValueError, TypeError, OverflowError) as error:
-            reraise_signal()
+            reraise_if_from_signal()
             raise ValueError(f"the arguments of this read can't be sent to the node: {error}") from None
         self.rows: list[Row] = []
         """The rows that have arrived ahead of the answer."""

@@ -18,7 +18,7 @@ from types import BuiltinFunctionType
 from typing import Any
 
 from replidict.runtime.fork_hooks import in_forked_child
-from replidict.signals import ignoring, reraise_signal
+from replidict.signals import ignoring, reraise_if_from_signal
 
 STACK_BYTES = (8 * 1024 + 64) * 1024
 """The stack size of this package's threads, in bytes. It overrides the program's `threading.stack_size`, because
@@ -52,7 +52,7 @@ class StackSize:
                 if size != STACK_BYTES:  # the program has chosen it
                     threading.stack_size(size)
         except IndexError:  # the size was never changed, or a fork has restored it
-            reraise_signal()
+            reraise_if_from_signal()
 
     def restore_early_if_larger(self, thread: threading.Thread) -> None:
         """If the program needs a larger stack than ours, make `thread.start` restore its size before it waits.

@@ -20,7 +20,7 @@ from replidict.runtime import operating_system
 from replidict.runtime.fork_hooks import in_forked_child, leave_signals_to_others
 from replidict.runtime.operating_system import clock as clock
 from replidict.runtime.stack_size import StackSize
-from replidict.signals import from_signal, reraise_signal
+from replidict.signals import from_signal, reraise_if_from_signal
 
 
 class _QuietLock:
@@ -96,7 +96,7 @@ class Latch:
             try:
                 self._waiting.remove(lock)
             except ValueError:
-                reraise_signal()  # already removed by `set`
+                reraise_if_from_signal()  # already removed by `set`
         return self.is_set
 
 
@@ -425,7 +425,7 @@ class CallInThread[Returned](Call[Returned]):
         try:
             self._thread.start()
         except RuntimeError:
-            reraise_signal()
+            reraise_if_from_signal()
             self.refuse(ReplidictError("this process can't start another thread"))
 
     def join(self, timeout: float) -> None:

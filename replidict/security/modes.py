@@ -43,7 +43,7 @@ from replidict.security.tls import (
     tls_context,
 )
 from replidict.security.tokens import Token, parse_token
-from replidict.signals import reraise_signal
+from replidict.signals import reraise_if_from_signal
 lazy from replidict.security.certificate_chain import Expiry, first_expiry
 
 logger = Logger(__name__)
@@ -147,7 +147,7 @@ class Security:
         try:
             return replace(self)  # a new instance reads the files
         except SecurityError, OSError:
-            reraise_signal()
+            reraise_if_from_signal()
             return None
 
     def renew_token_in_child(self) -> None:
@@ -220,7 +220,7 @@ def _token_from(function: Callable[[], str]) -> Token:
     except UnicodeDecodeError as error:  # `Path.read_text` has found UTF-16
         text = token_text(error.object)
     except Exception as error:
-        reraise_signal()
+        reraise_if_from_signal()
         raise SecurityError(f"the function given as token= has failed: {type(error).__name__}: {error}") from error
     return _token_in(text)
 

@@ -18,7 +18,7 @@ from replidict.errors import StorageError
 from replidict.runtime.files import exists
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import FSYNC_STOPS_IN_CACHE, sqlite_uri, sync
-from replidict.signals import reraise_signal
+from replidict.signals import reraise_if_from_signal
 from replidict.storage import atomic_files, disk_space, high_water_mark, schema
 from replidict.storage.damage import FAILURES, FULL_ADVICE, damaged, file_advice, is_damage, is_unreadable, sqlite_code
 from replidict.storage.high_water_mark import WRITE_MARK
@@ -255,7 +255,7 @@ def refusing(file: Path, means_damage: Callable[[BaseException], bool] = is_dama
     try:
         yield
     except FAILURES as error:
-        reraise_signal()
+        reraise_if_from_signal()
         if means_damage(error):
             raise damaged(file, f"can't be opened: {error}") from error
         raise StorageError(f"{file}: can't be opened: {error}. {_advice(file.parent)}") from error

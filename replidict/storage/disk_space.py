@@ -17,7 +17,7 @@ from pathlib import Path
 
 from replidict.runtime.files import exists
 from replidict.runtime.operating_system import BINARY, allocate
-from replidict.signals import ignoring, reraise_signal
+from replidict.signals import ignoring, reraise_if_from_signal
 from replidict.storage.damage import is_io_error
 
 RESERVE = 8 * 1024 * 1024
@@ -184,7 +184,7 @@ def _skipped_if_inaccessible() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        reraise_signal()
+        reraise_if_from_signal()
         if is_io_error(error):
             raise
 

@@ -14,7 +14,7 @@ from replidict.local_copy.calls import FIELD_OVERHEAD, Prepared
 from replidict.local_copy.leases import do_nothing, milliseconds
 from replidict.local_copy.proposals import Write
 from replidict.local_copy.waiting import Steps, Waiter
-from replidict.signals import reraise_signal
+from replidict.signals import reraise_if_from_signal
 
 DEFERRED_MAX = 10_000
 """While this many writes are queued, `delete_later` adds no more."""
@@ -184,7 +184,7 @@ def _marker_value(d: ReplicatedDict[str, Any], session: object) -> bytes:
     try:
         return d._core.codec.encode(empty)
     except Exception:  # noqa: BLE001 -- a program's codec may raise anything
-        reraise_signal()
+        reraise_if_from_signal()
         return DEFAULT_CODEC.encode(empty)
 
 

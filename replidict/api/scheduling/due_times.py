@@ -15,7 +15,7 @@ lazy from cronsim import CronSim, CronSimError  # most programs never need it
 from replidict.calls.arguments import seconds_of, text_of
 from replidict.fsm.values.real_dates import dt, real_value
 from replidict.options import Seconds
-from replidict.signals import reraise_signal
+from replidict.signals import reraise_if_from_signal
 from replidict.text import brief
 
 EPOCH = dt.datetime(1970, 1, 1, tzinfo=UTC)
@@ -154,7 +154,7 @@ def _zone_of(timezone: object) -> dt.tzinfo:
     try:
         return ZoneInfo(timezone)
     except Exception:  # noqa: BLE001 -- `ZoneInfo` imports parts of the name from tzdata, which can fail in many ways
-        reraise_signal()
+        reraise_if_from_signal()
         raise ValueError(
             f"timezone={brief(timezone)}: this machine knows no such time zone. Give a name such as 'Europe/Berlin'. "
             "If the name is right, install the time zone database with `pip install tzdata`"

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from replidict.errors import EncodingError
 from replidict.fsm.values.codec import DEFAULT_CODEC, LABEL, Codec, FaithfulCodec, without_label
-from replidict.signals import reraise_signal
+from replidict.signals import reraise_if_from_signal
 
 LABEL_LEVEL: Final = 4
 """The feature level from which stored values have labels."""
@@ -101,7 +101,7 @@ class LabelledCodec:
         try:
             return self._codec.encode(DEFAULT_CODEC.decode(data)) == data
         except Exception:  # noqa: BLE001 -- a program's codec may raise anything
-            reraise_signal()
+            reraise_if_from_signal()
             return False
 
     def _mismatch(self, writer: str) -> EncodingError:
@@ -124,7 +124,7 @@ class LabelledCodec:
                 sample = self._codec.encode(probe)
                 second_sample = self._codec.encode(probe)
             except Exception:  # noqa: BLE001 -- a codec need not support this type
-                reraise_signal()
+                reraise_if_from_signal()
                 continue
             # A codec that encrypts has no stable sample, and a later key might not be able to read it.
             if type(sample) is bytes and len(sample) <= SAMPLE_MAX and sample == second_sample:
@@ -143,7 +143,7 @@ class LabelledCodec:
             probe = PROBES[probe_index]
             is_readable = decoded == probe or decoded == self._codec.decode(self._codec.encode(probe))
         except Exception:  # noqa: BLE001 -- a program's codec may raise anything
-            reraise_signal()
+            reraise_if_from_signal()
             # A codec without a sample may be a stricter version of the one that wrote the value.
             return self._label == _NO_SAMPLE and not built_in
         if is_readable and len(self._readable_labels) < _KNOWN_MAX:

@@ -27,7 +27,7 @@ from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.symlinks import FollowedPath
 from replidict.runtime.threads import OWN_THREADS, CallInThread, clock
-from replidict.signals import reraise_signal
+from replidict.signals import reraise_if_from_signal
 from replidict.storage.directory import Directory
 from replidict.transport import loopback
 from replidict.transport.framing import frame
@@ -155,7 +155,7 @@ class NodeStart:
             except ConnectionResetError:
                 pass  # the process exited before it had read all its input; its output can still be received
             except BlockingIOError, TimeoutError:
-                reraise_signal()
+                reraise_if_from_signal()
                 return False
 
     def _answer_discover(self) -> None:
