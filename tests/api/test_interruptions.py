@@ -273,6 +273,7 @@ def test_the_nodes_own_thread_is_not_kept_waiting(tmp_path: Path, kind: str) -> 
             for thread_owner in (d, other_dict):
                 error = in_the_nodes_thread(thread_owner, partial(call, d))
                 assert isinstance(error, expected) and "thread of a node" in str(error), name
+        runner_of(d).futures.await_answers()  # otherwise the submitted writes get the next timeout, and delay closing
         set_timeout(d, TIMEOUT)  # some kinds ask their node for the keys
         assert dict(d) == {"a": 1, "b": [2]} and not Path("never-made").exists()
         assert in_the_nodes_thread(d, lambda: d.status().is_leader) is False
