@@ -341,7 +341,7 @@ def allocate(descriptor: int, size: int) -> None:
 
 def sync(path: str | os.PathLike[str]) -> None:
     """Sync a file, or the entries of a directory, to disk. Raises `OSError`."""
-    if sys.platform == "win32" and is_folder(path):
+    if sys.platform == "win32" and is_folder(os.fspath(path)):
         return  # Windows can't sync directories, and doesn't have to, because NTFS keeps a journal of file names
     descriptor = os.open(path, os.O_RDWR if sys.platform == "win32" else os.O_RDONLY)
     try:
