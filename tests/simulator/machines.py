@@ -211,8 +211,9 @@ class Machine(base.Machine):
         if isinstance(failure, StorageError) and disk_was_healthy and not self.differs:
             super().stop(failure)  # raises
         if isinstance(failure, RemovedError):
+            if not self.removed:  # from then on it stops at each start, even if a late request has added it again
+                self.cluster.observer.left(self)
             self.removed = True
-            self.cluster.observer.left(self)
             self.cluster.counters["removed"] += 1
 
     def close(self) -> None:

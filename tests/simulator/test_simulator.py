@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from replidict.fsm import commands as cmd
-from replidict.messages.peer_messages import AddMember, AppendEntries
+from replidict.messages.peer_messages import AddMember, AppendEntries, RemoveMember
 from replidict.options import Options
 from tests.simulator import Result, aimed_faults, run_under_faults, simulate
 from tests.simulator.__main__ import main, show, summary
@@ -183,6 +183,25 @@ def test_a_change_that_was_made_replaces_one_that_was_not() -> None:
         cluster.network.filter = None
         wait_for_leader(cluster)
         assert restarted_engine.state.members == committed and old_leader.node.status().entries_deleted == 2
+
+
+def test_a_removed_node_stays_stopped_if_it_is_added_again() -> None:
+    """A late request may add a node again that has learned of its removal. Its directory stays unusable, which is no
+    violation. It never gets a vote, and can be removed again."""
+    with new_cluster(1, 3, Options()) as cluster:
+        cluster.start()
+        first = wait_for_leader(cluster)
+        gone = next(machine for machine in cluster.machines.values() if machine is not first)
+        complete_change(cluster, RemoveMember(gone.address))
+        until(cluster, lambda: gone.removed, "it has learned of its removal")
+        complete_change(cluster, AddMember(gone.address, True, gone.disk.node_id))
+
+        gone.start()
+        cluster.loop.run_until(cluster.loop.now + 5)
+        assert gone.node is None
+        assert cluster.checker.members.latest.learners == {gone.address}
+        complete_change(cluster, RemoveMember(gone.address))
+        assert gone.address not in cluster.checker.members.latest.all
 
 
 def test_another_seed_gives_another_run() -> None:
