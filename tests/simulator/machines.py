@@ -5,7 +5,7 @@ Rules:
 
 1. A crash can happen at any time, even during an SQL statement.
 2. A node that is no longer a member stops with `RemovedError`, either while it is running or when it is next started.
-   The tests check that no member stops with this error.
+   The tests check that no member stops with this error, unless it was added again after it had learned of its removal.
 """
 
 from collections.abc import Callable, Mapping
@@ -188,6 +188,7 @@ class Machine(base.Machine):
         member = parts.node.store.member
         if member.members.excludes(member.identity):  # as in `node.lifecycle.node_runner`
             raise removed(self.address)
+        self.removed = False
         super()._recover(parts)
         self.cluster.observer.stepped(self)
 
