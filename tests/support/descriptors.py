@@ -4,6 +4,10 @@ import os
 import stat
 import sys
 
+from replidict.local_copy.runner import open_runners
+from replidict.node.lifecycle.node_runner import NodeRunner
+from replidict.transport.tcp_transport import TcpTransport
+
 
 def _name_of(descriptor: int) -> str:
     """Return the path of an open file, or something else that identifies it. Raises `OSError` if it is not open."""
@@ -31,6 +35,14 @@ def open_descriptors() -> set[tuple[str, str]]:
     return found
 
 
+def _between_members() -> set[str]:
+    """Return the descriptors by which the open nodes are connected to other members. In a cluster that several tests
+    use, two followers may connect only after they are ready, and any two members may connect again."""
+    wires = [runner.copy.engine.transport for runner in open_runners() if isinstance(runner, NodeRunner)]
+    connections = [peer.live for wire in wires if isinstance(wire, TcpTransport) for peer in list(wire._peers.values())]
+    return {str(connection.fd) for connection in connections if connection is not None}
+
+
 def opened_since(before: set[tuple[str, str]]) -> set[tuple[str, str]]:
     """Return the new descriptors, except those of database files that were open before and still are. A node that
     several tests use may read its file, or make a snapshot, at any time. SQLite then keeps the descriptor, because
@@ -42,5 +54,6 @@ def opened_since(before: set[tuple[str, str]]) -> set[tuple[str, str]]:
         str(getattr(getattr(tracker, "_resource_tracker", None), "_fd", None)),
         str(getattr(getattr(server, "_forkserver", None), "_forkserver_alive_fd", None)),
     }
+    kept |= _between_members()
     found = open_descriptors() - before
     return {(descriptor, path) for descriptor, path in found if path not in files and descriptor not in kept}
