@@ -7,8 +7,9 @@ import pytest
 from replidict.addresses import split_address
 from tests.support.clusters import QUICK, cluster, node_of, wait_until, wire_of
 from tests.support.descriptors import open_descriptors, opened_since
+from tests.support.platforms import needs_linux
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, needs_linux("a name for each socket")]
 
 
 def test_members_may_connect_to_each_other_at_any_time(tmp_path):
@@ -20,7 +21,7 @@ def test_members_may_connect_to_each_other_at_any_time(tmp_path):
         old = peer.live
         node_of(d).call_and_wait(lambda: wire.close_peer(peer.node))
         wait_until(lambda: peer.live not in (None, old), "the members have connected again")
-        wait_until(lambda: not opened_since(before), "their connection is excused", 10)
+        wait_until(lambda: not opened_since(before), "their connection is excused")
 
         with socket.create_connection(split_address(d.status().address)) as other:
             assert str(other.fileno()) in dict(opened_since(before))
