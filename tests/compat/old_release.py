@@ -31,8 +31,11 @@ COMMITS = {
     "1.3.2": "d6776a35049db7f190c6f1678f6ad2d44fb92ed1",
     "1.3.3": "09925b4a51ccdea8d63e6db51d9d2695b6f2d72e",
     "2.0.0": "a59c3ab6d1aca9e6aa5e47da0b0e5e54e9ef1862",
+    "3.0.0": "319cf0d998345404923fb1cf75d5d764df717712",
 }
-EARLIER_LEVELS = dict.fromkeys(COMMITS, 7) | {f"0.{level}.0": level for level in range(1, 7)} | {"2.0.0": 8}
+EARLIER_LEVELS = (
+    dict.fromkeys(COMMITS, 7) | {f"0.{level}.0": level for level in range(1, 7)} | {"2.0.0": 8, "3.0.0": 9}
+)
 """The highest feature level of each earlier release."""
 PEERS = [release for release, level in EARLIER_LEVELS.items() if not Release(level, release).is_too_old]
 """The releases that form a cluster with this one."""

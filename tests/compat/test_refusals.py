@@ -10,8 +10,8 @@ import pytest
 
 from replidict import NotCommitted, ReplicatedDict, ReplidictError, StorageError
 from replidict.api.internals import core_of, let_attach
-from replidict.version import OLDEST, THIS, Release
-from tests.compat.old_release import EARLIER_LEVELS, sources
+from replidict.version import OLDEST, THIS
+from tests.compat.old_release import PEERS, sources
 from tests.support.clusters import cluster, wait_until
 from tests.support.command import run
 from tests.support.internals import runner_of
@@ -29,9 +29,9 @@ def refusal_of(release):
     )
 
 
-def test_only_the_previous_release_is_accepted():
+def test_the_oldest_release_that_is_accepted_is_the_first_of_its_level():
     """All earlier ones have a lower feature level."""
-    assert [version for version, level in EARLIER_LEVELS.items() if not Release(level, version).is_too_old] == ["2.0.0"]
+    assert PEERS[0] == OLDEST.version == "2.0.0"
 
 
 @pytest.mark.further_cases_exhaustive

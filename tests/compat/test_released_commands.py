@@ -107,6 +107,10 @@ int | None
 list[tuple[KeyRange, int, int]], read_at: int, expiries: list[tuple[bytes, int | None, bool]]
     RewriteExisting 107 key: bytes, value: bytes
     """,
+    9: """
+    Resume 18 milliseconds: int, token: int, skipped_ms: int
+    RemoveJob 110 prefix: str, job: int | str
+    """,
 }
 """For each feature level: the commands and operations that it added, with their tags and fields. A level is added when
 the first release that has it is published, and never changes afterwards."""
