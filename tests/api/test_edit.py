@@ -51,6 +51,25 @@ class Point:
     x: int
 
 
+@pytest.mark.parametrize("name", ["items", "args", "_private"])
+def test_an_edit_without_with_refuses_attributes(d, name):
+    """Otherwise a transaction would commit without the change. `args` is also an attribute of context managers."""
+    carts = d.sub("carts/", type=Cart)
+    carts["7"] = Cart()
+
+    def pay(t):
+        t["paid"] = True
+        setattr(t.sub(carts).edit("7"), name, ["tea"])
+
+    with pytest.raises(AttributeError, match="Put `with` before"):
+        d.transact(pay)
+    with pytest.raises(AttributeError, match="Put `with` before"):
+        setattr(carts.edit("7"), name, ["tea"])
+    with pytest.raises(AttributeError, match="Put `async with` before"):
+        setattr(carts.aio.edit("7"), name, ["tea"])
+    assert d == {"carts/7": {"items": []}}
+
+
 def test_a_change_is_stored(any_dict):
     """A change to the value inside an `edit` block is stored. That works with and without a local copy of the key, in
     sub-dicts, and in views with a type."""

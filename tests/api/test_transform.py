@@ -1,6 +1,7 @@
 """`transform` replaces a value with the result of a function. The errors about frozen values lead to it."""
 
 import asyncio
+import re
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import neg
@@ -67,16 +68,28 @@ def test_an_absent_key_needs_a_default(d, transform):
 
 
 def test_a_function_that_fails_or_forgets_its_result_stores_nothing(d, transform):
-    """`list.sort` returns None, which must not replace the list. A function may still choose to store None."""
+    """`list.sort` returns None, which must not replace the list. Nor must the None of a path without `return`."""
     d["list"] = [2, 1]
     with pytest.raises(TypeError, match="unary"):
         transform(d, "list", neg)
-    with pytest.raises(TypeError, match="Have it return the value"):
-        transform(d, "list", list.sort)
+    for function in (list.sort, lambda items: None):
+        with pytest.raises(TypeError, match="Have it return a value on every path"):
+            transform(d, "list", function)
     with pytest.raises(EncodingError):
         transform(d, "list", iter)
     assert d["list"] == [2, 1]
-    assert transform(d, "list", lambda items: None) is None is d["list"]
+
+
+@pytest.mark.parametrize(("ttl", "expected"), [(None, 600), (60, 60)])
+def test_the_advice_for_storing_none_gives_the_ttl_that_transform_would(d, transform, ttl, expected):
+    """The call in the error message can be run as it is."""
+    owners = d.sub("owners/")
+    owners.set("7", "ann", ttl=600)
+    with pytest.raises(TypeError) as raised:
+        transform(owners, "7", lambda owner: None, ttl=ttl)
+    advice = re.search(r"call (set\(.*\)) instead", str(raised.value))[1]
+    eval(f"owners.{advice}")
+    assert owners["7"] is None and expected / 2 < owners.ttl("7") <= expected + 1
 
 
 @pytest.mark.parametrize("transform", [on_the_dict, in_a_transaction])

@@ -9,13 +9,18 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import cached_property
 from types import SimpleNamespace
+from typing import Annotated, Any, Literal, NamedTuple
 from unittest import mock
 from uuid import UUID, uuid4
 
+import attrs
+import msgspec
+import pydantic
 import pytest
 
 from replidict import EncodingError, LostChangeWarning, ReplicatedDict, ReplidictError
 from replidict.calls import writeback
+from replidict.calls.value_codec import ValueCodec
 from replidict.calls.writeback import COPIES_PER_KEY
 from tests.support.clusters import QUICK, alone
 from tests.support.concurrency import write_concurrently
@@ -512,3 +517,52 @@ def test_in_doubt_writeback_stores_and_the_default_is_silent(tmp_path, salt, mak
             d.transact(change)
         d.transact(change, writeback=True)
         assert d["k"].balance == 1
+
+
+def frozen_records(kind):
+    """Return a frozen class of each library, with one field of this type."""
+
+    @dataclass(frozen=True)
+    class Plain:
+        part: kind
+
+    class Struct(msgspec.Struct, frozen=True):
+        part: kind
+
+    class Model(pydantic.BaseModel, frozen=True):
+        part: kind
+
+    class Row(NamedTuple):
+        part: kind
+
+    @attrs.frozen
+    class Attributes:
+        part: kind
+
+    return [Plain, Struct, Model, Row, Attributes]
+
+
+@dataclass(frozen=True)
+class Tree:
+    children: tuple[Tree, ...]
+
+
+@pytest.mark.parametrize(
+    ("kind", "part", "is_checked"),
+    [
+        (tuple[Annotated[int, "a note"] | None, ...], (1, None), False),
+        (frozendict[str, Literal["a"]], frozendict(k="a"), False),
+        (Tree, Tree((Tree(()),)), False),
+        (tuple[list[int], ...], ([1],), True),
+        (tuple, ([1],), True),
+        (Any, [1], True),
+    ],
+)
+def test_only_records_that_can_change_are_checked_for_changes(d, kind, part, is_checked):
+    """The check encodes each record again, which takes many times as long as reading it."""
+    for record in frozen_records(kind):
+        view = d.sub("records/", type=record)
+        view["7"] = record(part=part)
+        with mock.patch.object(ValueCodec, "has_changed", return_value=False) as has_changed:
+            view.transact(lambda t: t.set("8", t["7"]))
+        assert has_changed.called == is_checked, record

@@ -33,9 +33,7 @@ COMMITS = {
     "2.0.0": "a59c3ab6d1aca9e6aa5e47da0b0e5e54e9ef1862",
     "3.0.0": "319cf0d998345404923fb1cf75d5d764df717712",
 }
-EARLIER_LEVELS = (
-    dict.fromkeys(COMMITS, 7) | {f"0.{level}.0": level for level in range(1, 7)} | {"2.0.0": 8, "3.0.0": 9}
-)
+EARLIER_LEVELS = dict.fromkeys(COMMITS, 7) | {f"0.{level}.0": level for level in range(1, 7)} | {"2.0.0": 8, "3.0.0": 9}
 """The highest feature level of each earlier release."""
 PEERS = [release for release, level in EARLIER_LEVELS.items() if not Release(level, release).is_too_old]
 """The releases that form a cluster with this one."""
