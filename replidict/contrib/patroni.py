@@ -17,6 +17,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Literal, override
 
+import patroni.config  # before `patroni.validator`, which Patroni 5 can't import first
 import patroni.daemon
 import patroni.dcs
 import patroni.validator

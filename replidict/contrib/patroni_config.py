@@ -18,7 +18,7 @@ SECTION: Final = "replidict"
 
 ENVIRONMENT_PREFIX: Final = "PATRONI_REPLIDICT_"
 
-_ADDED_BY_PATRONI: Final = ("namespace", "name", "scope", "loop_wait", "patronictl", "ttl", "retry_timeout")
+_ADDED_BY_PATRONI: Final = ("namespace", "name", "scope", "site", "loop_wait", "patronictl", "ttl", "retry_timeout")
 """Patroni copies these settings from the top level into the section of its store."""
 
 _MEMBER_ONLY: Final = (

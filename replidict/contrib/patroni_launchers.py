@@ -19,8 +19,8 @@ lazy from patroni.version import __version__
 
 lazy from replidict.contrib.patroni import install
 
-TESTED: Final = "4.1"
-"""The release series of Patroni that the extra `patroni` pins."""
+TESTED: Final = ("4.1", "5.0")
+"""The release series of Patroni that the extra `patroni` allows, oldest first."""
 
 
 @contextmanager
@@ -29,8 +29,8 @@ def _installed() -> Iterator[None]:
     advice = "Install replidict[patroni] in this environment. In a clone of replidict, run: pip install '.[patroni]'"
     if find_spec("patroni") is None:
         sys.exit(f"This command needs Patroni. {advice}")
-    if not __version__.startswith(f"{TESTED}."):
-        sys.exit(f"This command needs Patroni {TESTED}, but found {__version__}. {advice}")
+    if not any(__version__.startswith(f"{series}.") for series in TESTED):
+        sys.exit(f"This command needs Patroni {' or '.join(TESTED)}, but found {__version__}. {advice}")
     install()
     try:
         yield

@@ -1,7 +1,7 @@
 """The test suites of the libraries that `replidict.contrib` adapts to. They are in the source packages of the installed
 releases, but not in their wheels.
 
-`python -m tests.contrib.foreign_suites` downloads them (`make foreign-suites`).
+`python -m tests.contrib.foreign_suites` downloads them (`make foreign-suites`), and the older series of Patroni.
 """
 
 import json
@@ -18,10 +18,13 @@ from typing import Any
 
 import pytest
 
+from replidict.contrib.patroni_launchers import TESTED
 from tests.support.serving import ROOT
 
 FOLDER = ROOT / ".venv" / "foreign-suites"
 PACKAGES = ["django", "apscheduler", "cachelib", "limits", "celery", "kombu"]
+OLDER_PATRONI = FOLDER / f"patroni-{TESTED[0]}"
+"""A folder for `PYTHONPATH`, with which that series takes the place of the installed one."""
 
 
 def _place(package: str) -> Path:
@@ -44,6 +47,13 @@ def fetch(package: str) -> None:
         _place(package).mkdir(parents=True)
         name = "t" if (root / "t").exists() else "tests"
         shutil.move(root / name, _place(package) / name)
+
+
+def fetch_older_patroni() -> None:
+    """Install the latest release of the older series into `OLDER_PATRONI`, unless it is there already."""
+    if not OLDER_PATRONI.exists():
+        arguments = ["--quiet", "--no-deps", "--target", OLDER_PATRONI, f"patroni=={TESTED[0]}.*"]
+        subprocess.run([sys.executable, "-m", "pip", "install", *arguments], check=True)
 
 
 def folder_with_tests_of(package: str) -> Path:
@@ -86,3 +96,4 @@ def run_tests(root: Path, *arguments: str, **environment: str) -> list[tuple[str
 if __name__ == "__main__":
     for each in PACKAGES:
         fetch(each)
+    fetch_older_patroni()

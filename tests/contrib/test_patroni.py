@@ -16,6 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 import yaml
+from packaging.requirements import Requirement
 from patroni.exceptions import DCSError, PatroniFatalException
 
 from replidict import NotCommitted, Options, OutcomeUnknown, ReplicatedDict, SecurityError
@@ -89,7 +90,8 @@ def test_another_patroni_reads_all_that_one_has_written(client):
     assert b.get_cluster().initialize == ""
     assert a.initialize(create_new=False, sysid="42")
     assert a.take_leader() and a.touch_member({"state": "running"}) and b.touch_member({"state": "starting"})
-    assert a.set_config_value('{"ttl": 30}') and a.set_history_value('[[1, 2, "why"]]') and a.manual_failover("a", "b")
+    assert a.set_config_value('{"ttl": 30}') and a.set_history_value('[[1, 2, "why"]]')
+    assert a.set_failover_value('{"leader": "a", "member": "b"}')
     assert a.write_sync_state("a", ["b"], 1)
     assert a.update_leader(a.get_cluster(), 7, failsafe={"a": "url"})
 
@@ -100,6 +102,11 @@ def test_another_patroni_reads_all_that_one_has_written(client):
     assert (seen.failover.leader, seen.failover.candidate, seen.failsafe) == ("a", "b", {"a": "url"})
     assert (seen.sync.leader, seen.sync.voters, seen.sync.quorum) == ("a", ["b"], 1)
     assert a.cancel_initialization() and b.get_cluster().initialize is None
+
+
+def test_the_setting_site_is_accepted(client):
+    """Patroni 5 copies it from the top level into the section of its store."""
+    assert client("a", site="east").take_leader()
 
 
 def test_only_its_holder_renews_or_deletes_the_leader_key(client):
@@ -161,7 +168,7 @@ WRITES = {
     "initialize": lambda dcs: dcs.initialize(),
     "cancel": lambda dcs: dcs.cancel_initialization(),
     "config": lambda dcs: dcs.set_config_value("{}", 1),
-    "failover": lambda dcs: dcs.manual_failover("a", "b"),
+    "failover": lambda dcs: dcs.set_failover_value("{}"),
     "history": lambda dcs: dcs.set_history_value("[]"),
     "sync": lambda dcs: dcs.write_sync_state("a", None, 0, 1),
     "delete sync": lambda dcs: dcs.delete_sync_state(1),
@@ -536,7 +543,9 @@ def test_the_launchers_say_what_to_install(command):
         assert output.endswith("pip install '.[patroni]'\n")
 
 
-def test_the_launchers_accept_the_series_that_the_extra_pins():
+def test_the_launchers_accept_the_series_that_the_extra_allows():
+    """Otherwise pip could install a Patroni that the launchers refuse."""
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
-    [pinned] = project["optional-dependencies"]["patroni"]
-    assert pinned.partition("~=")[2].startswith(f"{TESTED}.")
+    [requirement] = map(Requirement, project["optional-dependencies"]["patroni"])
+    all_series = ["4.0", "4.1", "5.0", "5.1", "6.0"]
+    assert tuple(series for series in all_series if f"{series}.99" in requirement.specifier) == TESTED

@@ -1,4 +1,4 @@
-"""Three real Patronis with real PostgreSQL, each with an embedded member."""
+"""Real Patronis with real PostgreSQL, each with an embedded member."""
 
 import pytest
 
@@ -11,6 +11,22 @@ pytestmark = [
         postgresql_programs() is None, reason="PostgreSQL's initdb was not found: apt-get install postgresql"
     ),
 ]
+
+
+@pytest.mark.exhaustive
+def test_a_switchover_keeps_every_row():
+    """`replidict-patronictl switchover` promotes the standby, and the old primary then follows it."""
+    with machines(2, secret="the secret of this test") as running:
+        old = primary_of(running)
+        [new] = [machine for machine in running if machine is not old]
+        wait_for(lambda: old.roles().get(new.name) == "Sync Standby", "the standby has joined")
+        assert old.query("CREATE TABLE orders AS SELECT 1 AS number") == []
+
+        assert b"Successfully switched over" in old.patronictl("switchover", "--candidate", new.name, "--force")
+        wait_for(new.is_primary, "the standby is promoted")
+        assert new.query("INSERT INTO orders VALUES (2)") == []
+        wait_for(lambda: old.query("SELECT number FROM orders ORDER BY 1") == [(1,), (2,)], "the old primary follows")
+        assert not old.is_primary()
 
 
 @pytest.mark.exhaustive

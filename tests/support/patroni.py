@@ -203,11 +203,15 @@ class Machine:
     def is_primary(self) -> bool:
         return self.query("SELECT pg_is_in_recovery()") == [(False,)]
 
+    def patronictl(self, *arguments: str) -> bytes:
+        """Run patronictl with this machine's patroni.yml, and return its output."""
+        command = "replidict-patronictl", "-c", self.file, *arguments
+        with self.installation.start(*command, stdout=subprocess.PIPE) as process:
+            return process.communicate(timeout=120)[0]
+
     def roles(self) -> dict[str, str]:
-        """Return the members' roles, as patronictl lists them with this machine's patroni.yml."""
-        arguments = "-c", self.file, "list", "--format=json"
-        with self.installation.start("replidict-patronictl", *arguments, stdout=subprocess.PIPE) as patronictl:
-            listed = patronictl.communicate(timeout=120)[0]
+        """Return the members' roles, as patronictl lists them."""
+        listed = self.patronictl("list", "--format=json")
         return {row["Member"]: row["Role"] for row in json.loads(listed or "[]")}
 
 
