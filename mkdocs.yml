@@ -43,6 +43,7 @@ nav:
   - Guides:
       - guides/reading-and-writing.md
       - guides/types.md
+      - Counters: guides/counters.md
       - guides/watching.md
       - guides/queues.md
       - guides/schedules.md

@@ -738,6 +738,7 @@ def operations_of(
     node.copies = lambda key: True
     node.proposals = SimpleNamespace(has_token=False)
     node.locks = SimpleNamespace(checks={})
+    node.lock_names = ()
     operations = Operations[str, int](node, Keyspace(node, options), ValueCodec(codec, options))
     waiter = SimpleNamespace(copy=node, write=write)
     names = ("update", "pop", "popitem", "increment", "compare_and_set", "delete_many")

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from replidict import Archive, ReplicatedDict
+from replidict import Archive, OutOfRange, ReplicatedDict
 from replidict.api.archive import reverting
 from replidict.api.internals import core_of
 from replidict.calls.answers import ask_query
@@ -500,6 +500,17 @@ def test_a_delete_that_was_refused_is_no_revocation(d, now):
     d.clear()
     key = encode_key("k")
     assert core_of(d).run(Waiter.write, Prepared(cmd.Transact([(key, 1)], [cmd.Delete(key)]), 1), 60) == [key]
+    assert d.revert(now(1), until=now(2)) == (1, 0, 0)
+
+
+@pytest.mark.parametrize(("value", "error"), [(0, OutOfRange), ("text", TypeError)])
+def test_a_delete_beside_a_failed_increment_is_no_revocation(d, now, value, error):
+    """Its transaction has written nothing."""
+    d.update(k=1, n=value)
+    del d["k"]
+    with pytest.raises(error), d.transaction() as t:
+        t.delete("k")
+        t.increment("n", -1, minimum=0, returning=False)
     assert d.revert(now(1), until=now(2)) == (1, 0, 0)
 
 

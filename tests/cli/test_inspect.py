@@ -208,6 +208,11 @@ def test_a_newer_format_in_the_log_alone(killed: Path) -> None:
         (cmd.Add(encode_key((1, 2)), encode(None)), "add (1, 2) = None"),
         (cmd.CompareAndSet(encode_key("k"), encode(1), encode(2)), "compare_and_set 'k' from 1 = 2"),
         (cmd.Increment(encode_key("k"), encode(2), encode(0)), "increment 'k' by 2"),
+        (cmd.ConditionalIncrement(encode_key("k"), encode(2), encode(0), turns=("x",)), "increment 'k' by 2"),
+        (
+            cmd.ConditionalIncrement(encode_key("k"), encode(2), encode(0), 1500, maximum=encode(9)),
+            "increment 'k' by 2 to at most 9, for 1.5 s if new",
+        ),
         (cmd.IncrementExpiring(encode_key("k"), encode(2), encode(0), 1500), "increment 'k' by 2, for 1.5 s if new"),
         (cmd.Transact([], []), "transaction: no writes"),
         (

@@ -194,6 +194,15 @@ def test_deleting_a_star_gets_advice_that_works(nodes: list[Dict]) -> None:
     assert run(nodes[0], "delete", "--prefix", "stars/*", "--partial").stdout.startswith("1 key removed at")
 
 
+def test_increment_keeps_within_its_bounds(nodes: list[Dict]) -> None:
+    """A sum outside them has the status 1, and is not stored."""
+    assert stdout_of(nodes[0], "increment", "n", "-2", "--minimum", "-2", "--maximum", "0.5") == "-2\n"
+    refused = run(nodes[0], "increment", "n", "-1", "--minimum=-2")
+    assert refused.exit_code == 1 and "not allowed with minimum=-2" in refused.stderr
+    assert run(nodes[0], "increment", "n", "--maximum", "many").exit_code == 2
+    assert nodes[0] == {"n": -2}
+
+
 def test_increment(nodes: list[Dict]) -> None:
     """`increment` refuses a stored value or an amount that is not a number, and changes nothing. With `--json`, it
     prints the sum, or null if JSON can't represent it."""

@@ -1,5 +1,6 @@
 """At an earlier release's level, the state machine gives the same results and digests as that release."""
 
+import os
 import pickle
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from replidict import ReplicatedDict
 from replidict.fsm.values.codec import encode
 from replidict.fsm.values.decoding import count_frozendicts
 from tests.compat.old_release import EARLIER_LEVELS, PREVIOUS, ROOT, sources
+from tests.support import random_increments
 from tests.support.random_logs import random_log, replayed_by
 from tests.support.replaying import lower_limits
 from tests.support.tiers import EFFORT
@@ -89,3 +91,14 @@ def test_a_directory_opens_whose_log_has_stopped_release_1_0(tmp_path):
         with ReplicatedDict(tmp_path / name) as d:
             d["c"] = 3
             assert d.snapshot() == {"a": 1, "b": 2, "c": 3}
+
+
+@pytest.mark.slow
+def test_increments_without_bounds_are_those_of_3_0_0(tmp_path):
+    """That release computed the sums of typed views in the caller. Results, errors, values and ttls are equal."""
+
+    def run(tree, name):
+        command = [sys.executable, random_increments.__file__, tmp_path / name, str(20 * EFFORT)]
+        return subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(tree), "PYTHONSAFEPATH": "1"})
+
+    assert run(ROOT, "now").splitlines() == run(sources("3.0.0"), "then").splitlines() != []

@@ -583,7 +583,7 @@ def command(tree: Path, node: Process, *arguments: str) -> subprocess.CompletedP
 @pytest.mark.parametrize("release", old_release.PEERS)
 def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes, release: str) -> None:
     """The `replidict` command of either release can read from nodes of either release, and write to them. Neither node
-    ignores `--fence`."""
+    ignores `--fence` or a bound."""
     nodes = make.cluster(own_addresses(2), release)
     upgrade(nodes[1], kill=False)
     for tree in (ROOT, old_release.sources(release)):
@@ -598,6 +598,8 @@ def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes, releas
             assert nodes[1].do("ttl", "k") > 800
     old, new = (command(ROOT, node, "set", "k", "fenced", "--fence", "job:1") for node in nodes)
     assert (old.returncode, new.returncode) == (76, 76), "no fence is ignored"
+    old, new = (command(ROOT, node, "increment", "n", "--maximum", "0") for node in nodes)
+    assert "knows no minimum or maximum" in old.stderr and "not allowed with maximum=0" in new.stderr
 
 
 @pytest.mark.exhaustive

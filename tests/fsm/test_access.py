@@ -511,11 +511,12 @@ def test_arguments_that_no_program_sends_are_refused(machine):
     assert all(isinstance(each, str) for each in session(*bad))
 
 
-def test_a_transaction_can_not_multiply_a_huge_number(machine):
+@pytest.mark.parametrize("kind", [cmd.Increment, cmd.ConditionalIncrement])
+def test_a_transaction_can_not_multiply_a_huge_number(machine, kind):
     """A token's transaction may not increment a huge number many times, because each increment would take as much
     memory as the number. One such increment, or many of a small number, is allowed.
     """
-    add = cmd.Increment(encode_key("own/n"), encode(1), encode(0))
+    add = kind(encode_key("own/n"), encode(1), encode(0))
     session = Session(machine)
     huge = put("own/n", 256**100_000)
     assert is_denied(*session(cmd.Transact([], [huge, *[add] * 1000])))

@@ -415,6 +415,22 @@ def test_increment(d: Dict, client: TestClient) -> None:
     assert d == {"n": -2, "f": 2.5, "big": 10**30}
 
 
+def test_an_increment_keeps_within_its_bounds(d: Dict, client: TestClient) -> None:
+    """Otherwise the response is 409 and names the key, and nothing is written. Bounds that allow nothing are a 400."""
+
+    def order(**bounds):
+        operations = [{"op": "set", "key": "order", "value": 1}, {"op": "increment", "key": "n", "by": -3, **bounds}]
+        return client.post("/transaction", json={"operations": operations})
+
+    assert client.post("/kv/n?increment=2&minimum=0&maximum=2").text == "2"
+    for response in (client.post("/kv/n?increment=1&maximum=2.5"), order(minimum=0)):
+        assert "is 2" in assert_problem(response, "out-of-range", 409) and response.json()["keys"] == ["n"]
+    for response in (client.post("/kv/n?increment=1&minimum=9&maximum=3"), order(minimum=9, maximum=3)):
+        assert_problem(response, "bad-argument", 400)
+    assert d == {"n": 2}
+    assert order(minimum=-1).status_code == 200 and d == {"n": -1, "order": 1}
+
+
 def test_what_can_not_be_incremented(d: Dict, client: TestClient) -> None:
     """If the value is not a number, or the sum would be too large, the response is 409, and nothing is written."""
     d.update({"t": "5", "huge": 1.7e308})
@@ -518,7 +534,7 @@ def test_every_error_has_its_answer() -> None:
         "ReplidictError": "internal", "TransactionConflict": "transaction-conflict",
         "HistoryLost": "history-lost", "LostChangeWarning": "internal",
         "LockTimeout": "internal", "LeaseLost": "internal", "LockLost": "internal",  # no HTTP request takes a lock
-        "InUseError": "storage",
+        "InUseError": "storage", "OutOfRange": "out-of-range",
     }  # fmt: skip
     public = vars(replidict).values()
     errors = [each for each in public if isinstance(each, type) and issubclass(each, replidict.ReplidictError)]

@@ -76,7 +76,12 @@ def assert_problem(response: Any, name: str | None, status: int | None = None) -
         assert body["type"] == f"urn:replidict:{name}", body
         assert (body["status"], body["title"]) == PROBLEMS[name]
     assert response.status_code == body["status"] == (status or body["status"]), body
-    assert set(body) - ({"keys"} if name == "transaction-conflict" else set()) == {"type", "title", "status", "detail"}
+    assert set(body) - ({"keys"} if name in ("transaction-conflict", "out-of-range") else set()) == {
+        "type",
+        "title",
+        "status",
+        "detail",
+    }
     assert isinstance(body["detail"], str) and body["detail"]
     return str(body["detail"])
 

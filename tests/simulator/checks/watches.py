@@ -6,8 +6,8 @@ from collections.abc import Hashable, Sequence
 from itertools import chain
 
 from replidict.fsm import commands as cmd
+from replidict.fsm.increments import incremented
 from replidict.fsm.outcomes import BatchApplied, KeyChange, Outcome
-from replidict.fsm.transactions import incremented
 from replidict.fsm.values.codec import decode, encode
 from replidict.fsm.values.equality import canonical_key
 from replidict.local_copy.watch_history import Interest
