@@ -18,29 +18,18 @@ from tests.support.serving import Serve, http_status, killed_at_exit, run, statu
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs SIGKILL")]
 
-LEFT_OPEN = """
-import sys, time, replidict.node.archiving
-replidict.node.archiving.FINISH_WITHIN = 60
-d = replidict.ReplicatedDict(sys.argv[1], archive=sys.argv[2])
-while d.status().archive_lag:
-    time.sleep(0.01)
-d["last"] = 1
-"""
-
 
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize(("kind", "machines"), [("folder", 3), ("s3", 2)])
 def test_all_machines_are_lost(tmp_path, kind, machines):
     """All machines are destroyed under load. The dict restored from the archive has all writes up to some point,
-    including every one that was older than `archive_lag`, and the URL's secret appears nowhere. With S3, a program that
-    leaves the dict open exits without an error from the driver."""
+    including every one that was older than `archive_lag`, and the URL's secret appears nowhere."""
     with ExitStack() as ends:
         archive = str(tmp_path / "archive")
         settings = {}
         if kind == "s3":
             archive = "s3://dummy:dum%2Fmy-secret@bucket/dict"
             settings = ends.enter_context(s3_server())
-            settings["PYTHONWARNINGS"] = "default"
         addresses = free_addresses(6)
         raft = addresses[:machines]
         settings["REPLIDICT_ARCHIVE"] = archive
@@ -93,11 +82,6 @@ def test_all_machines_are_lost(tmp_path, kind, machines):
         with ReplicatedDict(tmp_path / "restored") as restored:
             assert list(restored) == list(range(len(restored))) and safe <= len(restored) <= len(acknowledged) + 1
         assert "my-secret" not in "".join([done.stdout, done.stderr, *(node.log for node in nodes)])
-
-        if kind == "s3":
-            command = [sys.executable, "-c", LEFT_OPEN, str(tmp_path / "restored"), archive]
-            done = subprocess.run(command, env=os.environ | settings, capture_output=True, text=True, timeout=120)
-            assert done.returncode == 0 and "Unclosed client session" not in done.stderr, done.stderr
 
 
 S3_CLIENT = """

@@ -100,7 +100,6 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
         self._server = (self.host, int(options["port"]))
         self.client = paramiko.SSHClient()
         self.close = weakref.finalize(self, self.client.close)
-        self.close.atexit = False  # the last upload may come later
         with closed_on_error(self):
             check = HostKeyCheck(*self._server, self._if_unknown, self._must_save_key)
             self.client.set_missing_host_key_policy(check)

@@ -11,6 +11,8 @@ Rules:
    credentials for S3 have changed.
 6. A URL is refused if releases before 2.0 have read it differently, because the archive would move. Some places are
    refused only for uploads, so that what they already have can be read.
+7. At exit, a driver's finalizers wait for the last upload. Some drivers create them in their first request, so an exit
+   during that request closes the driver, which is then replaced.
 """
 
 import gc
@@ -19,7 +21,7 @@ import re
 import secrets
 import shlex
 import tempfile
-import threading
+import weakref
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
@@ -29,6 +31,7 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 from replidict.errors import StorageError
 from replidict.options import parse_boolean
 from replidict.runtime.files import surely_exists
+from replidict.runtime.finalizers import postpone_finalizers
 from replidict.runtime.operating_system import path_in_url
 from replidict.runtime.paths import MOVE_DATA, expand_home, refuse_remote
 from replidict.runtime.threads import clock
@@ -240,6 +243,7 @@ class _FileSystem:
         self._opened: tuple[Any, str] | None = None
         self._connected_at: float | None = None
         self._credentials: object = None  # `_aws_settings()` at `_connected_at`
+        self._sentinel: weakref.finalize[[], Any] | None = None  # dead if the exit has come too early (rule 7)
 
     def _connect(self) -> tuple[Any, str]:
         """Create a driver. Returns fsspec's file system, and the archive's path in it."""
@@ -264,11 +268,16 @@ class _FileSystem:
             self._connected_at = clock()
             self._credentials = _aws_settings()
         files, root = fsspec.url_to_fs(self._url, **options)
+        postpone_finalizers(files)
+        self._sentinel = weakref.finalize(files, lambda: None)
         return files, root.rstrip("/")
 
     def _is_worth_replacing(self) -> bool:
         """Whether to replace a driver that has failed. An object store's driver takes much memory and reconnects by
-        itself, so it is replaced only after `REPLACE_AFTER` seconds, or if the AWS credentials have changed."""
+        itself, so it is replaced only after `REPLACE_AFTER` seconds, if it is closed, or if the AWS credentials have
+        changed."""
+        if self._sentinel is not None and not self._sentinel.alive:
+            return True
         if self._connected_at is None or clock() >= self._connected_at + REPLACE_AFTER:
             return True
         return self._credentials != _aws_settings()
@@ -292,13 +301,10 @@ class _FileSystem:
         """Yield fsspec's file system, and the archive's path in it. Any error of the driver becomes an `OSError`."""
         try:
             files, root = self._connected()
-            yield files, root
-            if self.protocol in S3 and not threading.main_thread().is_alive():
-                import asyncio
-
-                # s3fs closes its connections at exit, but before the last upload, which opens them again.
-                # Its `close_session` waits for only 0.1 s, so the next request could get a half-closed session.
-                asyncio.run_coroutine_threadsafe(files.s3.close(), files.loop).result()
+            try:
+                yield files, root
+            finally:
+                postpone_finalizers(files)  # some drivers create theirs in their first request
             return
         except Exception as error:  # noqa: BLE001 -- each driver has exceptions of its own
             error_type = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError

@@ -1,4 +1,4 @@
-"""An archive at a URL. `tests/chaos/test_archive.py` uses a real S3 server."""
+"""An archive at a URL. `test_exit.py` and `tests/chaos/test_archive.py` use the drivers of object stores."""
 
 import sys
 import traceback
@@ -274,15 +274,6 @@ def test_sftp_connects_again_and_leaves_no_connection_open(sftp, tmp_path):
     with pytest.raises(OSError, match="has changed"):
         place.names()
     wait_until(lambda: not any(each.is_active() for each in sessions), "all connections are closed")
-
-
-@pytest.mark.slow
-def test_a_program_that_never_closes_its_dict_uploads_by_sftp(sftp, tmp_path):
-    """paramiko ends its connections at exit, which is when the last upload is made."""
-    run_script(
-        f"import replidict; d = replidict.ReplicatedDict({str(tmp_path / 'd')!r}, archive={sftp[0]!r}); d['k'] = 1"
-    )
-    assert Archive(sftp[0]).at() == {"k": 1}
 
 
 @pytest.mark.parametrize(("home", "remedy"), [(".", "ssh-keygen -R"), ("missing", "restart this process")])
