@@ -106,9 +106,12 @@ else:
         """Return Linux's boot id and the offsets of this process's time namespace."""
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         namespaces = Path("/proc/self/ns")
-        if "time" not in {each.name for each in namespaces.iterdir()}:
+        try:
+            own = (namespaces / "time").readlink()  # a process that has dropped its privileges can't list the folder
+        except FileNotFoundError:
+            namespaces.stat()  # raises if /proc belongs to another PID namespace
             return boot  # this kernel has no time namespaces
-        if (namespaces / "time").readlink() != (namespaces / "time_for_children").readlink():
+        if own != (namespaces / "time_for_children").readlink():
             return None  # only the offsets of the namespace for children can be read
         return " ".join([boot, *Path("/proc/self/timens_offsets").read_text().split()])
 

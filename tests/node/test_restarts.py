@@ -128,6 +128,24 @@ def test_a_time_namespace_has_a_boot_id_of_its_own():
     assert subprocess.check_output([*unshare, *program], text=True).strip() != operating_system.boot_id()
 
 
+WITHOUT_PRIVILEGES = """
+import ctypes, os
+from replidict.runtime.operating_system import boot_id
+if os.geteuid() == 0:
+    os.setuid(65534)
+else:
+    ctypes.CDLL(None).prctl(4, 0, 0, 0, 0)  # PR_SET_DUMPABLE, which `setuid` also clears
+print(boot_id())
+"""
+
+
+@pytest.mark.slow
+@needs_linux("/proc")
+def test_a_process_that_has_dropped_its_privileges_knows_its_boot_id():
+    """Otherwise each restart would count as a reboot. Such a process can't list some of its own folders in /proc."""
+    assert run_script(WITHOUT_PRIVILEGES).stdout.strip() == operating_system.boot_id()
+
+
 KILLED_WORKER = """
 import os, sys, threading, time
 from replidict import ReplicatedDict
