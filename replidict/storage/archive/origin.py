@@ -56,7 +56,7 @@ class UploadOrigin(Protocol):
         """Return the id of an applied entry's term, or None if it is forgotten."""
 
     def catch_up(self) -> None:
-        """Wait until every entry that is committed by now has been applied."""
+        """Wait until every entry that is committed by now has been applied. That needs a majority."""
 
     def entries_after(self, index: int) -> list[Entry] | None:
         """Return some of the next applied entries, or None if the node no longer has them."""

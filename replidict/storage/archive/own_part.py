@@ -8,7 +8,8 @@ Rules:
 3. A share that is not mounted looks like an empty archive. So a node never creates a folder again in which it has seen
    data, not even after a restart.
 4. A restore takes a newer part for the successor of this one, unless this one was written after that had begun (see
-   `parts`). So a cluster that has nothing to upload then shows with a snapshot that it is still running.
+   `parts`). So a cluster that has nothing to upload then shows with a snapshot that it is still running. A member
+   without a majority uploads no snapshot then, because it may be all that is left of a lost cluster.
 """
 
 import zlib

@@ -16,7 +16,7 @@ from replidict.messages.peer_messages import Entry
 from replidict.storage.archive import merging, own_part, pruning, sources, upload, upload_checks
 from replidict.storage.archive.files import read_segment
 from replidict.storage.archive.origin import NodeFacts
-from replidict.storage.archive.parts import parts_of
+from replidict.storage.archive.parts import parts_of, rivals
 from replidict.storage.archive.stamps import Stamp, stamped
 from replidict.storage.archive.upload import Uploader
 from replidict.storage.archive.urls import place_at
@@ -109,6 +109,7 @@ class Node:
         self.behind = 0
         self.time = 1.8e9
         self.has_room = True
+        self.has_majority = True
         self.stalled_at = None
 
     def note_attempt(self, index):
@@ -149,6 +150,8 @@ class Node:
         return self.terms.get(index, "")
 
     def catch_up(self):
+        if not self.has_majority:
+            raise ReplidictError("no majority")
         self.behind = 0
 
     def entries_after(self, index):
@@ -518,6 +521,29 @@ def test_readers_get_the_latest_part_while_the_old_cluster_runs(archive, node, m
     with pytest.raises(StorageError, match="two histories overlap"):
         sources.open_source("memory").refuse_overlap()
     assert "stop it and move its folder away" in caplog.text  # deleting it could lose writes
+
+
+@pytest.mark.parametrize("unarchived_entries", [0, 1])
+def test_an_old_member_without_a_majority_does_not_block_the_next_restore(archive, node, unarchived_entries):
+    """It boots days after its cluster was restored elsewhere. A snapshot would say that the old cluster still runs.
+    That includes the daily one, which follows the upload of an old entry."""
+    node.uploader(archive).upload(node.write())
+    node.write(unarchived_entries)
+    restored = Node(node.identity, "2" * 32, node.log, revision=10**15)
+    restored.time = node.time + 60
+    restored.uploader(archive).upload(restored.write())
+
+    node.time += 3 * 86400
+    node.has_majority = False
+    uploader = node.uploader(archive)
+    uploader.upload(len(node.log))
+    with suppress(ReplidictError):
+        uploader.tidy()
+    assert rivals(parts_of(archive)) == []
+
+    node.has_majority = True
+    uploader.tidy()
+    assert len(rivals(parts_of(archive))) == 1
 
 
 def test_an_idle_cluster_whose_clock_is_behind_waits_with_its_snapshot(archive, node):
