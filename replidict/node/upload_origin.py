@@ -10,6 +10,7 @@ from typing import override
 
 import msgspec
 
+from replidict.errors import StorageError
 from replidict.local_copy.waiting import Waiter, run
 from replidict.messages.peer_messages import Entry
 from replidict.node.backups import Backups
@@ -38,7 +39,7 @@ def _read_checked(directory: Path) -> Mapping[str, str]:
         inode, fingerprints = msgspec.json.decode(
             read_small_file(directory / CHECKED), type=tuple[tuple[int, int], dict[str, str]]
         )
-    except ValueError:  # the file is missing or garbled, or is that of an earlier release
+    except ValueError, StorageError:  # the file is missing, unreadable or garbled, or is that of an earlier release
         return {}
     return fingerprints if inode == inode_of(directory) else {}
 

@@ -632,3 +632,12 @@ def test_a_short_run_uploads_its_last_write_before_it_checks_a_snapshot(tmp_path
         assert tidied.wait(60)
         d["k"] = "last write"
     assert archived_at_check == ["last write"]
+
+
+def test_an_unreadable_record_of_checked_files_is_ignored(tmp_path):
+    """It only saves downloads, so the node starts and uploads without it."""
+    ReplicatedDict(tmp_path / "node").close()
+    (tmp_path / "node" / CHECKED).mkdir()  # not even root can read this as a file
+    with ReplicatedDict(tmp_path / "node", archive=tmp_path / "archive") as d:
+        d["k"] = 1
+    assert Archive(tmp_path / "archive").at() == {"k": 1}
