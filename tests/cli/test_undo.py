@@ -352,6 +352,52 @@ def overwritten(tmp_path):
     return tmp_path / "d"
 
 
+@pytest.fixture
+def on_terminal(monkeypatch):
+    """Like `run`, as if on a terminal at which the user types `answer`."""
+    monkeypatch.setattr("replidict.cli.undo.is_terminal", lambda stream: True)
+    return lambda *arguments, answer="": CliRunner().invoke(main, [str(each) for each in arguments], input=answer)
+
+
+def test_a_revert_without_until_asks_on_a_terminal(overwritten, on_terminal):
+    """It would undo all later writes, too. So it lists them first, and writes nothing unless the answer is yes."""
+    done = on_terminal("revert", overwritten, "--at", 1, answer="n\n")
+    assert done.exit_code == 1
+    assert re.search(r"delete +new\n.*--until.*1 added, 1 changed, 1 deleted.*\[y/N]", done.stderr)
+    assert Archive(overwritten).at() == {"changed": 2, "new": 2}
+
+
+@pytest.mark.slow
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("options", [["--yes"], ["--dry-run"], ["--until", 2]])
+def test_some_options_make_the_question_needless(overwritten, on_terminal, options):
+    """The user has agreed, or no later write is undone."""
+    done = on_terminal("revert", overwritten, "--at", 1, *options)
+    assert done.exit_code == 0 and "[y/N]" not in done.output
+
+
+@pytest.mark.slow
+def test_a_revert_to_a_backup_does_not_ask(overwritten, on_terminal, tmp_path):
+    """A backup has only one state, so the user can't have forgotten `--until`."""
+    with ReplicatedDict(overwritten, options=QUICK) as d:
+        revision = d.backup(tmp_path / "backup").revision
+        d["later"] = 1
+    done = on_terminal("revert", tmp_path / "backup", "--at", revision, "--node", overwritten)
+    assert done.exit_code == 0 and "1 deleted" in done.stdout
+
+
+@pytest.mark.slow
+def test_a_revert_compares_again_after_the_answer(tmp_path, on_terminal, monkeypatch):
+    """Otherwise it would undo only half of a write that was made while it asked."""
+    with ReplicatedDict(tmp_path, address=free_addresses(1)[0], options=QUICK) as d:
+        d["order"] = "new"
+        d["order"] = "paid"
+        monkeypatch.setattr("click.confirm", lambda *_, **__: d.update(order="sent", parcel="on its way"))
+        done = on_terminal("revert", tmp_path, "--at", 1)
+        assert done.stdout.endswith("0 added, 1 changed, 1 deleted\n")
+        assert d == {"order": "new"}
+
+
 @pytest.mark.slow
 def test_a_dry_run_lists_what_would_become_of_each_key(overwritten):
     """Each key is listed with what a revert would do to it."""
