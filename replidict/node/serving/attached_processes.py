@@ -42,6 +42,7 @@ from replidict.runtime.operating_system import user_id
 from replidict.runtime.poller import POLL_EVENT_TYPE
 from replidict.runtime.threads import Latch
 from replidict.status import Status
+from replidict.storage.backup import make_backup
 from replidict.storage.lost_files import FilesMovedError
 from replidict.text import printable
 from replidict.transport import loopback, unix
@@ -400,7 +401,7 @@ class AttachedProcesses(CopyFeed[_Process]):
     def _reply_to(self, request: msg.Request) -> msg.Reply:
         if not isinstance(request, msg.MakeBackup):
             return super()._reply_to(request)
-        backup = self._backups.make(request.path)
+        backup = make_backup(request.path, self._backups.write)  # the program warns if it may be outdated
         return msg.Reply(
             request.number, backup=(str(backup.path), backup.revision, backup.index, backup.keys, backup.size)
         )
