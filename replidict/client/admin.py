@@ -9,17 +9,21 @@ Rules:
    provided that the node keeps sending its status. A healthy node sends it once a second.
 """
 
+import os
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 
 from replidict.client.remote_copy import RemoteCopy
 from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, waits_for_itself
 from replidict.local_copy.calls import rounded
+from replidict.local_copy.outdated_backups import warning_if_outdated
 from replidict.messages import copy_messages as msg
 from replidict.messages.failures import unpack
 from replidict.messages.peer_messages import Change, TransferTo
 from replidict.runtime.threads import Latch, clock, in_node_thread
 from replidict.status import Member, ProgramInfo
+from replidict.storage.backup import Backup
 
 PAUSE = 0.02
 """How long a request waits before it looks for a node again, in seconds."""
@@ -28,7 +32,7 @@ GRACE = 2.0
 """Extra time to wait for an answer after the request's timeout has expired, in seconds."""
 
 
-class RemoteAdmin:
+class RemoteAdmin(ABC):
     """Lists and changes the members for a process that has a copy. Must not be called from a node's thread."""
 
     def __init__(self, copy: RemoteCopy, timeout: float) -> None:
@@ -57,6 +61,15 @@ class RemoteAdmin:
     def programs(self) -> list[ProgramInfo]:
         """Return the programs that use the node."""
         return self._ask_and_retry(msg.GetPrograms).programs
+
+    def make(self, path: str | os.PathLike[str]) -> Backup:
+        """Write a backup to a new file, and warn if it may be outdated."""
+        with warning_if_outdated(self.copy, path):
+            return self._make_backup(path)
+
+    @abstractmethod
+    def _make_backup(self, path: str | os.PathLike[str]) -> Backup:
+        """Write a backup to a new file."""
 
     def _ask_and_retry(self, make_request: Callable[[int], msg.Request]) -> msg.Reply:
         """Send a request that changes nothing, and repeat it until it is answered or the timeout expires."""
