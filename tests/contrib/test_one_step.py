@@ -2,9 +2,7 @@
 between an adapter's read and what follows it."""
 
 import asyncio
-import json
 import sys
-import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context
@@ -12,17 +10,16 @@ from dataclasses import replace
 from functools import partial, partialmethod
 from types import NoneType, SimpleNamespace
 
-import msgspec
 import pytest
 from asgiref.sync import async_to_sync
 from django.conf import UserSettingsHolder, global_settings, settings
 from django.contrib.sessions.backends import cache as djangos
 from django.contrib.sessions.backends import cached_db
 from django.contrib.sessions.backends.base import UpdateError
-from django.core.cache.backends.redis import RedisSerializer
 
 from replidict import DictFull, EncodingError, ReplicatedDict
 from replidict.api.for_adapters.dicts import fits
+from replidict.contrib import django
 from replidict.contrib.cachelib import ReplidictCache
 from replidict.contrib.django import CACHED_DB, PLAIN, TOMBSTONE_TTL, SessionStore
 from replidict.contrib.entries import EntryGone, TimedEntries
@@ -122,7 +119,7 @@ def check_that_a_logout_holds(d, save, after_reads, engine=SessionStore):
         save(session)
     assert stored(session) == {}
     d.barrier()
-    wait_until(lambda: not len(d), "the marker has expired")
+    assert list(d) == []
 
 
 @each_save
@@ -255,36 +252,45 @@ def test_a_save_with_a_token_undoes_no_logout(d, caches, after_reads, save, tmp_
             check_that_a_logout_holds(node, save, after_reads)
 
 
+@pytest.fixture
+def plain_cache(d, caches, monkeypatch):
+    """A function that makes a `ReplidictCache` with some options the sessions' cache. It is not of a subclass."""
+    monkeypatch.setattr(django.ReplidictCache, "_dict", d)
+
+    def plain_cache(**options):
+        caches["default"] = django.ReplidictCache("anywhere", {"OPTIONS": options})
+
+    return plain_cache
+
+
 @each_save
-def test_a_save_with_a_custom_codec_undoes_no_logout(caches, after_reads, save, tmp_path):
-    """The codec need not accept the marker's value."""
+def test_a_save_is_one_write_and_one_event(d, plain_cache, save, monkeypatch):
+    """It doesn't read the session again, and sets its timeout."""
+    plain_cache()
+    session = logged_in()
+    [(key, before)] = d.items()
+    session.set_expiry(60)
+    steps = []
+    with d.watch() as watch, monkeypatch.context() as patch:
+        patch.setattr(TimedEntries, "read", lambda *_: steps.append("read"))
+        patch.setattr(copy_of(d).proposals, "intercept", lambda _: steps.append("write"))
+        save(session)
+        [event] = watch.next(60).events
+        assert watch.next(0) is None
+    assert steps == ["write"] and (event.previous, event.value) == (before, d[key]) and 0 < d.ttl(key) <= 61
 
-    def encode(value):
-        if not value:
-            raise TypeError("empty values are not supported")
-        return json.dumps(value).encode()
 
-    codec = SimpleNamespace(encode=encode, decode=json.loads)
-    with ReplicatedDict(tmp_path / "json", codec=codec, options=QUICK, timeout=60) as d:
-        caches["default"] = django_cache(d)
-        check_that_a_logout_holds(d, save, after_reads)
-
-
-@pytest.mark.parametrize("is_pickled", [False, True], ids=["plain", "pickled"])
-def test_a_watch_reads_the_marker_as_an_empty_session(caches, after_reads, tmp_path, is_pickled):
-    """The codec may take only sessions. A value that it can't decode would block the watch for good."""
-    only_dicts = SimpleNamespace(encode=msgspec.json.encode, decode=msgspec.json.Decoder(dict).decode)
-    only_bytes = SimpleNamespace(encode=zlib.compress, decode=zlib.decompress)
-    with ReplicatedDict(tmp_path / "custom", codec=only_bytes if is_pickled else only_dicts, timeout=60) as d:
-        caches["default"] = django_cache(d, pickle=is_pickled)
-        session = logged_in()
-        after_reads(SessionStore(session.session_key).flush)
-        with d.watch() as watch:
-            with pytest.raises(UpdateError):
-                session.save()
-            logout, marker = (watch.next(60).events[0] for _ in range(2))
-    assert logout.kind == "delete"
-    assert (RedisSerializer().loads(marker.value) if is_pickled else marker.value) == {}
+@each_save
+def test_a_save_after_a_logout_changes_nothing(d, plain_cache, save):
+    """It stores no key, and evicts no other session to stay within `MAX_ENTRIES`."""
+    plain_cache(MAX_ENTRIES=1, CULL_FREQUENCY=0)
+    session = logged_in()
+    SessionStore(session.session_key).flush()
+    logged_in()
+    revision = d.revision
+    with pytest.raises(UpdateError):
+        save(session)
+    assert d.revision == revision
 
 
 def test_the_caches_own_set_creates_a_session(caches):
@@ -334,25 +340,8 @@ def test_concurrent_writes_take_effect_in_their_order(d, length):
     assert (d[key], d[similar_key]) == ("replaced", "last")
 
 
-def test_a_marker_evicts_at_most_one_session(d, caches, after_reads):
-    """It is no larger than a session."""
-    sessions = [SessionStore() for _ in range(3)]
-    for session in sessions:
-        session.create()
-
-    def log_out_and_fill_the_quota():
-        SessionStore(sessions[0].session_key).flush()
-        d.set_quota(PLAIN, sum(group.used_bytes for group in d.usage(PLAIN)), evict=True)
-
-    after_reads(log_out_and_fill_the_quota)
-    with pytest.raises(UpdateError):
-        sessions[0].save()
-    assert sessions[2].exists(sessions[2].session_key)
-
-
-def test_a_refused_marker_undoes_no_logout(caches, after_reads, tmp_path):
-    """The full dict refuses the marker, which fits into the quota. But it admits the session, which doesn't fit, and so
-    evicts a page. The save then deletes the session again."""
+def test_a_save_that_loses_to_a_logout_needs_no_room(caches, after_reads, tmp_path):
+    """In a full dict, and with a full quota, the save neither raises `DictFull` nor evicts a page."""
     with ReplicatedDict(tmp_path / "full", options=replace(QUICK, max_dict_bytes=2**21), timeout=60) as d:
         cache = caches["default"] = django_cache(d)
         cache.set("page", "x" * 19_000)
@@ -370,7 +359,23 @@ def test_a_refused_marker_undoes_no_logout(caches, after_reads, tmp_path):
         after_reads(log_out_and_fill_the_dict)
         with pytest.raises(UpdateError):
             session.save()
-        assert (stored(session), cache.get("page")) == ({}, None)
+        assert (stored(session), cache.get("page")) == ({}, "x" * 19_000)
+
+
+@pytest.mark.exhaustive
+def test_a_save_reports_a_timeout_that_does_not_fit(tmp_path):
+    """A permanent session must not silently stay so, because the dict has no room even for a ttl."""
+    options = replace(QUICK, max_dict_bytes=2**21, durability="process")
+    with ReplicatedDict(tmp_path / "full", options=options, timeout=60) as d:
+        d["session"] = "old"
+        with suppress(DictFull):
+            while True:
+                d.update(dict.fromkeys(range(len(d), len(d) + 100), 0))
+        with pytest.raises(DictFull):
+            for key in reversed(d):
+                d.expire(key, 600)
+        [error] = TimedEntries(d).store({"session": "new"}, 600, must_exist=True).values()
+        assert "stored without its ttl" in str(error)
 
 
 def test_a_logout_removes_an_overdue_session_that_is_saved_meanwhile(d, caches, after_reads, downtime):
@@ -419,7 +424,7 @@ def test_a_save_may_move_a_session_from_another_cache(d, caches):
     assert django_cache(d).get(session.cache_key) == {"user": "ann", "cart": 1}
 
 
-def test_a_save_is_one_read_and_one_write(d, caches, after_reads, monkeypatch):
+def test_a_save_through_a_subclass_of_the_cache_is_one_read_and_one_write(d, caches, after_reads, monkeypatch):
     """That holds even if the session is saved in between. A retry could overwrite a save that has begun later."""
     session = logged_in()
     after_reads(lambda: django_cache(d).set(session.cache_key, {}, 600))
@@ -444,7 +449,7 @@ def test_a_session_may_have_the_largest_size(caches):
 
 
 @each_save
-def test_a_save_runs_the_code_of_other_engines(caches, save):
+def test_a_save_runs_the_code_of_other_engines(plain_cache, save):
     """If the engine is combined with another subclass of Django's, that class's `save` or `asave` still runs."""
 
     class Stamping(djangos.SessionStore):
@@ -459,6 +464,7 @@ def test_a_save_runs_the_code_of_other_engines(caches, save):
     class Combined(SessionStore, Stamping):
         pass
 
+    plain_cache()
     session = logged_in(Combined)
     del session["stamp"]
     save(session)

@@ -5,22 +5,17 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from replidict.api.core import DictCore
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.calls.operations import Modifiers
+from replidict.errors import DictFull
 from replidict.fsm import commands as cmd
-from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.local_copy.calls import FIELD_OVERHEAD, Prepared
 from replidict.local_copy.leases import do_nothing, milliseconds
 from replidict.local_copy.proposals import Write
 from replidict.local_copy.waiting import Steps, Waiter
-from replidict.signals import reraise_if_from_signal
 
 DEFERRED_MAX = 10_000
 """While this many writes are queued, `delete_later` adds no more."""
-
-EMPTY_PICKLE = b"}."
-"""A pickled empty dict."""
 
 
 @dataclass(slots=True, repr=False)  # as for `Lookup`
@@ -130,26 +125,19 @@ def set_if_present(d: ReplicatedDict[str, Any], key: str, value: Any, ttl: float
     """Store a value in one write if `key` exists with any revision. Returns whether it did exist. The ttl also ends by
     the wall clock.
 
-    A transaction can require that a key is absent, but not that it is present. So this applies two in one log entry.
-    The first stores a marker for a millisecond if the key is absent, and the second stores the value unless that
-    marker exists.
-
-    A nearly full dict or quota may refuse the marker, but admit the value. It is then deleted by a second write, and
-    can be read until that is applied.
+    This applies two operations in one log entry: the first sets the ttl, and the second the value. So if the value
+    doesn't fit, the old one gets the new ttl. One transaction that also stored the ttl would show watches two events.
     """
     core = d._core
-    key_of = core.keyspace.encode
-    marker = key_of(_new_marker(d, key))
-    put_marker = Modifiers(ttl_ms=1).put_command(marker, _marker_value(d, value))
-    mark = prepare_transaction(cmd.Transact([(key_of(key), None)], [put_marker]))
-
-    store = _prepare_store_unless(core, marker, key, value, ttl)
-    both = Prepared(store.operation, mark.size + store.size, before=mark.operation)
+    encoded = core.keyspace.encode(key)
+    expire = cmd.DatedExpire(encoded, _ttl_ms(ttl), _now_ms())
+    rewrite = prepare_transaction(cmd.Transact([], [cmd.RewriteExisting(encoded, core.codec.encode(value, key))]))
+    both = Prepared(rewrite.operation, rewrite.size + len(encoded), before=expire)
     results: Any = core.run(Waiter.write, both, core.seconds(timeout))
-    result_of_mark, _ = results
-    if isinstance(result_of_mark, str):  # a refusal, which means that the key was absent
-        d.delete(key, timeout=timeout)
-    return isinstance(result_of_mark, list)  # a conflict, which lists the key
+    result_of_expire, result_of_rewrite = results
+    if isinstance(result_of_expire, str):  # a permanent key has no room for a ttl, and must not silently stay so
+        raise DictFull("the dict is full, so the value was stored without its ttl: delete keys, and write it again")
+    return isinstance(result_of_rewrite, int)  # a revision, or else the key that is absent
 
 
 def set_unless(
@@ -158,34 +146,10 @@ def set_unless(
     """Store a value in one write unless the key `obstacle` exists. Returns whether it was stored. The ttl also ends by
     the wall clock."""
     core = d._core
-    store = _prepare_store_unless(core, core.keyspace.encode(obstacle), key, value, ttl)
-    return isinstance(core.run(Waiter.write, store, core.seconds(timeout)), int)  # a conflict gives a list
-
-
-def _prepare_store_unless(
-    core: DictCore[str, Any], obstacle: bytes, key: str, value: Any, ttl: float | None
-) -> Prepared:
-    """Return a transaction that stores a value unless the key `obstacle` exists."""
     modifiers = Modifiers() if ttl is None else _dated(ttl)
     put = modifiers.put_command(core.keyspace.encode(key), core.codec.encode(value, key))
-    return prepare_transaction(cmd.Transact([(obstacle, None)], [put]))
-
-
-def _new_marker(d: ReplicatedDict[str, Any], key: str) -> str:
-    """Return a key that no other write uses. Only its last 8 characters differ from `key`, and no session id is
-    shorter. So the same token and quota apply, and the marker needs no more room than the session did."""
-    return f"{key[:-8]}~{d._core.copy.consensus.rng.getrandbits(28):07x}"
-
-
-def _marker_value(d: ReplicatedDict[str, Any], session: object) -> bytes:
-    """Return an empty session in the same form as this one, because the program's watches and scans may decode it.
-    A session of type `bytes` is assumed to be a pickle. If the program's codec fails, the built-in one is used."""
-    empty = EMPTY_PICKLE if isinstance(session, bytes) else {}
-    try:
-        return d._core.codec.encode(empty)
-    except Exception:  # noqa: BLE001 -- a program's codec may raise anything
-        reraise_if_from_signal()
-        return DEFAULT_CODEC.encode(empty)
+    store = prepare_transaction(cmd.Transact([(core.keyspace.encode(obstacle), None)], [put]))
+    return isinstance(core.run(Waiter.write, store, core.seconds(timeout)), int)  # a conflict gives a list
 
 
 def delete_later(d: ReplicatedDict[str, Any], keys: Iterable[str]) -> None:
