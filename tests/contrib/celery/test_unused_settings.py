@@ -57,6 +57,15 @@ def test_a_setting_that_would_protect_redis_is_refused(url, name):
     assert "hunter2" not in str(caught.value)
 
 
+def test_a_retry_policy_may_have_all_of_its_keys(node, url):
+    """kombu copies the policy into the transport options, so a refusal would also affect later calls."""
+    app = app_for(url)
+    policy = {"max_retries": 3, "interval_start": 0, "retry_errors": (TimeoutError,), "on_revive": print}
+    app.send_task("total", retry=True, retry_policy=policy)
+    app.send_task("total")
+    assert len(node.queue("celery/queues/celery/")) == 2
+
+
 def test_a_credential_provider_of_kombu_is_refused(url):
     """Celery never passes this argument, but a program that uses kombu itself may."""
     with pytest.raises(ImproperlyConfigured, match="not protected by credential_provider"):
