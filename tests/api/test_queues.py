@@ -26,12 +26,14 @@ from replidict.api import streams
 from replidict.calls import answers
 from replidict.fsm import commands as cmd
 from replidict.local_copy.calls import Prepared
+from replidict.local_copy.jobs import JobRequest
 from replidict.local_copy.key_ranges import pairs_in_order
+from replidict.local_copy.locks import HELD
 from replidict.local_copy.waiting import Waiter
 from replidict.local_copy.watch_history import Waiters
 from replidict.testing import Cluster
 from tests.support.aio import in_a_loop
-from tests.support.clusters import Dict, cluster, wait_until
+from tests.support.clusters import Dict, cluster, standing_still, wait_until
 from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 
@@ -658,3 +660,33 @@ def test_a_first_put_that_times_out_while_creating_the_queue_has_put_nothing(tmp
             jobs.put("job")
         jobs.put("job")
         assert len(jobs) == 1
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["granted", "cancelled in the same entry"])
+def test_a_request_is_never_granted_without_its_job(d: Dict, monkeypatch: pytest.MonkeyPatch, is_cancelled) -> None:
+    """The thread that has called `get` may look at its request between any two steps of the node's thread."""
+    jobs = d.queue("q/")
+    jobs.put("opens the lease")
+    jobs.get().done()
+    first = jobs.put("first")
+    jobs.put("second")
+    granted_with = []
+
+    def set_attribute(request, name, value):
+        if name == "answer" and value is HELD:
+            granted_with.append(request.job)
+        object.__setattr__(request, name, value)
+
+    monkeypatch.setattr(JobRequest, "__setattr__", set_attribute)
+    proposals = copy_of(d).proposals
+    with ThreadPoolExecutor() as threads:
+        with standing_still(d):
+            taking = threads.submit(jobs.get)
+            wait_until(lambda: copy_of(d).locks.open and proposals.queued, "the request is queued")
+            if is_cancelled:
+                queued = proposals.queued
+                threads.submit(jobs.cancel, first)
+                wait_until(lambda: proposals.queued > queued, "the cancellation is queued")
+        with taking.result() as job:
+            assert job.value == ("second" if is_cancelled else "first")
+    assert None not in granted_with and granted_with
