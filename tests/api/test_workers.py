@@ -104,6 +104,28 @@ def test_each_job_runs_as_in_a_with_block(dict_of_module, start, request, caplog
     assert logged == [ZeroDivisionError] * 3
 
 
+@pytest.mark.parametrize("how", ["cancelled", "overwritten", "cancelled, and then failing"])
+def test_losing_a_job_on_purpose_is_no_failure(dict_of_module, start, request, caplog, how):
+    """No error is logged for a job that is cancelled or overwritten while it runs, unless its handler raises one."""
+    d = dict_of_module.sub(f"{request.node.name}/")
+
+    def handle(job):
+        if job.value == "new":
+            return
+        if how == "overwritten":
+            d[f"jobs/{job.number:016}"] = "new"
+        else:
+            d.queue("jobs/").cancel(job.number)
+        if how.endswith("failing"):
+            raise OSError
+
+    put(d, "old")
+    with start(d, handle):
+        wait_until_no_jobs(d)
+    logged = [each.exc_info[0] for each in caplog.records if each.levelname == "ERROR"]
+    assert logged == ([OSError] if how.endswith("failing") else [])
+
+
 def test_a_handler_may_end_its_job_itself(d):
     """If a handler calls `fail`, `give_back` or `done` itself, the worker leaves that outcome as it is."""
 
