@@ -33,6 +33,17 @@ def test_a_name_cancels_its_job(d):
     assert values(jobs) == ["other", "second"] and list(d.queues()) == ["q/"]
 
 
+def test_a_name_cancels_its_failed_jobs(d):
+    """Otherwise, retrying the failed jobs would send the reminder of a cancelled booking."""
+    jobs = d.queue("q/")
+    for name in "aab":
+        jobs.put(name, unique=name)
+        jobs.get().fail("the server is down")
+    assert jobs.cancel("a") and values(jobs) == ["b"]
+    d.transact(lambda t: (jobs.cancel("b", t), jobs.put("new", t, unique="b")))
+    assert values(jobs) == ["new"]
+
+
 def test_a_job_is_cancelled_if_and_only_if_the_transaction_commits(d):
     """The removals and the other writes are one revision. A job that doesn't exist is no error."""
     jobs = d.queue("q/")
@@ -84,9 +95,12 @@ def test_a_job_is_a_number_or_a_name(d, job):
 
 
 async def cancel_both_ways(a, *_):
+    """Cancel two names. Each has a failed job, and one also has a waiting job."""
     jobs = a.queue("q/")
     for name in "ab":
         await jobs.put(name, unique=name)
+        await (await jobs.get()).fail("the server is down")
+    await jobs.put("again", unique="a")
     async with a.transaction() as t:
         assert jobs.cancel("a", t) is None
     assert [await jobs.cancel(name) for name in "ab"] == [False, True]

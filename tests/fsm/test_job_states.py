@@ -271,14 +271,15 @@ def test_entries_share_the_fate_of_their_transaction():
     assert cmd.Fenced("lock", 1, transaction(PUT)).needed_level() == 4
 
 
-def test_a_name_removes_all_jobs_that_have_it_and_have_not_failed():
-    """A failed job has given up its name. After a retry, two jobs may share one."""
-    log = new_log(9)
+@pytest.mark.parametrize(("level", "left"), [(9, [1, 4]), (10, [4])])
+def test_a_name_removes_all_jobs_that_have_it(level, left):
+    """Below level 10, failed jobs stay. After a retry, two jobs that have not failed may share a name."""
+    log = new_log(level)
     for _ in range(2):
         perform(log.machine, unique("a"), take(1), cmd.EndAttempt(1, 0, "no", fail=True))
     perform(log.machine, unique("a"), unique("b"), cmd.RetryJob(Q, 2))
     assert [log.perform(cmd.RemoveJob(Q, "a")) for _ in range(2)] == [True, False]
-    assert list(log.map) == [key_of(Q, 1), key_of(Q, 4)]
+    assert list(log.map) == [key_of(Q, number) for number in left]
 
 
 def test_a_transaction_removes_jobs_before_it_adds_its_own():

@@ -154,6 +154,8 @@ def check_bookkeeping(machine):
         for name in "ab":
             named = [job.number for job in jobs if job.unique == name and not job.failed]
             assert queues.named(prefix, name) == min(named, default=None)
+            failed = {job.number for job in jobs if job.unique == name and job.failed}
+            assert index.failed_by_name.get(name) == (failed or None)
     assert queues.text_bytes == sum(text_bytes(job.unique) + text_bytes(job.error) for job in queues.jobs.values())
     leases = {job.request: job.lease for job in queues.jobs.values() if job.request}
     leases |= {request: waiting.lease for request, waiting in queues.waiting.items()}
