@@ -109,7 +109,8 @@ class Watch[K: Hashable = Any, V = Any](BaseWatch[K, V], WaitingIterator[Change[
             HistoryLost: The next change is no longer in this node's memory. Not raised with `resync=True`.
             ClosedError: The watch or the dict is closed.
             StorageError: The node has stopped.
-            DecodingError: This machine can't decode a value; the next call tries the same change again.
+            DecodingError: This machine can't decode a value; the next call tries the same change again. For
+                `resync=True` and for `previous`, see `replidict.Watch.next`.
         """
         return await self._next(timeout)
 

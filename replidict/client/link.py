@@ -187,6 +187,10 @@ class NodeLink(ABC):
         """Whether the node has no peers."""
         return self.last_status is None or not self.last_status.status.peers
 
+    def can_send(self, payload: bytes) -> bool:
+        """Whether a command or query fits into one message. The node would drop the connection for a larger one."""
+        return True
+
     def send(self, command: bytes) -> bool:
         """Send a command to the node, which forwards it to the leader. Returns False if there is no connection."""
         self.copy.before_sending()

@@ -55,7 +55,7 @@ SEARCH_FOR = 3.0
 less. Each node gets a third of that time."""
 
 LINES_PER_MINUTE = 5
-BESIDE_COMMAND = 1024  # more than the bytes that a `Forward` adds to its command
+BESIDE_PAYLOAD = 1024  # more than the bytes that a `Forward` adds to its command, or an `AskQuery` to its query
 
 
 class NetworkLink(NodeLink):
@@ -362,11 +362,14 @@ class NetworkLink(NodeLink):
         return msgspec.structs.replace(hello, subscribe=msg.Subscribe([], []), program=program_name())
 
     @override
+    def can_send(self, payload: bytes) -> bool:
+        return self.connection is None or len(payload) + BESIDE_PAYLOAD <= self.connection.max_bytes
+
+    @override
     def send(self, command: bytes) -> bool:
-        """Send a command, or an empty batch in its place if it is too large for one message. The node would drop the
-        connection for such a message. This way, the write fails instead of being sent again and again."""
-        fits = self.connection is None or len(command) + BESIDE_COMMAND <= self.connection.max_bytes
-        return super().send(command if fits else without_operations(command))
+        """Send a command, or an empty batch in its place if it is too large for one message. This way, the write fails
+        instead of being sent again and again."""
+        return super().send(command if self.can_send(command) else without_operations(command))
 
     @override
     def _send_urgently(self, body: bytes) -> None:

@@ -80,6 +80,10 @@ class RemoteReads(Reads):
             if self._link.node_level < FROZENDICT_LEVEL and isinstance(read.query, Find):
                 query = encode_query(_without_frozendicts(read.query))  # an older node can't decode such keys
             linearizable = read.linearizable
+        if not self._link.can_send(query):
+            why = f"this read has {len(query):,} bytes of keys or prefixes, which is more than the node accepts"
+            read.answer(ReplidictError(f"{why}: use shorter ones, or read fewer at a time"))
+            return
         number = self._next_number()
         self._sent[number] = read
         self._before_sending()

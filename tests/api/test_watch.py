@@ -15,6 +15,7 @@ import pytest
 from replidict import (
     Change,
     ClosedError,
+    DecodingError,
     EncodingError,
     Event,
     HistoryLost,
@@ -435,3 +436,20 @@ def test_an_announcement_that_does_not_wait_reaches_the_watches(d: Dict) -> None
         announce(d, "news", "event", wait=False)
         assert watch.next(TIMEOUT).events[0].value == "event"
     assert d.get("news", linearizable=True) is None
+
+
+def test_a_typed_watch_gets_past_previous_values_that_do_not_fit(d: Dict) -> None:
+    """It raises one error for each such change, so that no key passes for a new one unnoticed. A new value that doesn't
+    fit still stops it."""
+    d.update({"n/a": "one", "n/b": "two", "n/c": "three", "n/d": 4})
+    with d.sub("n/", type=int).watch() as watch:
+        d.update({"n/a": 1, "n/b": 2, "n/d": 5})
+        del d["n/c"]
+        d["n/a"] = "one"
+        for expected in ([(1, None), (2, None), (5, 4)], [(None, None)]):
+            with pytest.raises(DecodingError, match="previous value, which needs no repair"):
+                watch.next(TIMEOUT)
+            assert [(event.value, event.previous) for event in watch.next(TIMEOUT).events] == expected
+        for _ in range(2):
+            with pytest.raises(DecodingError, match="Nothing was changed"):
+                watch.next(TIMEOUT)

@@ -260,6 +260,36 @@ def test_a_transaction_with_many_reads_sees_one_moment(node, connect):
         pytest.fail(f"the body went on with {t['users/99']}")
 
 
+@pytest.fixture
+def with_token(node, address):
+    """A process with a token and no copy, from which the node takes only messages of a limited size."""
+    with ReplicatedDict.connect(address, token=node.create_token("web", write="users/"), copy=False) as d:
+        yield d
+
+
+@in_a_loop
+async def test_a_huge_key_is_absent(with_token):
+    """As with a full copy. If it were sent, the node would drop the connection."""
+    d = with_token
+    key = "users/" + "x" * QUICK.max_frame_bytes
+    assert [d.get(key), d.get(key, linearizable=True), d.versioned(key), await d.aio.get(key)] == [None] * 4
+    assert key not in d and d.get_many([key, "users/1"]) == {"users/1": "alice"}
+    with pytest.raises(KeyError):
+        d.ttl(key)
+
+
+def test_a_huge_prefix_is_refused(with_token):
+    """The error says why, and the connection goes on working."""
+    d = with_token
+    prefix = "users/" + "x" * QUICK.max_frame_bytes
+    for read in (d.scan, d.usage, lambda text: d.scan("users/", after=text)):
+        with pytest.raises(ReplidictError, match="more than the node accepts"):
+            read(prefix)
+    with pytest.raises(ValueError, match="longer than any key"):
+        d.watch(prefix=prefix[:100_000])
+    assert d["users/1"] == "alice"
+
+
 def test_get_many_is_one_query(connect, monkeypatch):
     """`get_many` sends no query if all keys are copied, and one query otherwise. A query that would be too large is
     refused before it is sent."""
