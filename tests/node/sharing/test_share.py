@@ -37,10 +37,9 @@ from replidict.http import watch_stream
 from replidict.http.access import Caller
 from replidict.http.values import StoredValues
 from replidict.local_copy.dict_copy import DictCopy
-from replidict.node.backups import Backups
 from replidict.node.serving import attached_processes
 from replidict.node.serving.log_feed import LogFeed
-from replidict.storage.backup import Backup
+from replidict.storage.backup import Backup, make_backup
 from replidict.transport import loopback, unix
 from replidict.transport.framing import frame
 from tests.support.clusters import Dict, free_addresses, set_timeout, wait_until
@@ -493,11 +492,10 @@ def test_a_backup_that_the_program_does_not_see(tmp_path: Path, monkeypatch: pyt
     """If the process that runs the node writes the backup to a file system that the program does not see, the error
     says so."""
 
-    def make_elsewhere(backups: Backups, path: Path) -> Backup:
-        return replace(make(backups, tmp_path / "elsewhere"), path=Path(path))
+    def make_elsewhere(path: Path, write: Any) -> Backup:
+        return replace(make_backup(tmp_path / "elsewhere", write), path=Path(path))
 
-    make = Backups.make
-    monkeypatch.setattr(Backups, "make", make_elsewhere)
+    monkeypatch.setattr("replidict.node.serving.attached_processes.make_backup", make_elsewhere)
     message = r"backup: .* see different file systems"
     with (
         open_attachable(tmp_path / "d"),
