@@ -1,12 +1,13 @@
 """Counters that many writers share stay exact through a failover."""
 
+from contextlib import suppress
 from functools import partial
 from itertools import count, takewhile
 from threading import Event
 
 import pytest
 
-from replidict import ClosedError, OutcomeUnknown
+from replidict import ClosedError, OutcomeUnknown, OutOfRange
 from replidict.testing import Cluster, simulate
 from tests.support.clusters import wait_until
 from tests.support.concurrency import in_threads
@@ -76,5 +77,25 @@ def test_counters_are_exact_in_a_simulation():
     def check(dicts):
         d = dicts[0]
         assert d["sold"] == d["transformed"] == len(d["keys"]) == len(d.sub("orders/")) and d["highest"] == 4
+
+    simulate(program, seconds=20, check=check)
+
+
+def test_a_stock_is_never_oversold_in_a_simulation():
+    """Through all faults, the nodes together sell exactly what there was."""
+
+    def order(t, key):
+        if t.add(key, "tea"):
+            t.sub("stock/", type=int).increment("tea", -1, default=7, minimum=0, returning=False)
+
+    async def program(d, node, random):
+        with suppress(OutOfRange):
+            for number in count():
+                await d.transact(order, f"orders/{node}/{number}")
+        with pytest.raises(OutOfRange):
+            await d.increment("stock/tea", -1, minimum=0)
+
+    def check(dicts):
+        assert (dicts[0]["stock/tea"], len(dicts[0].sub("orders/"))) == (0, 7)
 
     simulate(program, seconds=20, check=check)

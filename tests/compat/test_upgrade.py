@@ -470,14 +470,15 @@ def test_a_new_cluster_keeps_the_way_back_open(make: Nodes, release: str, tmp_pa
 
 @pytest.mark.exhaustive
 def test_the_way_back_under_load(make: Nodes) -> None:
-    """With `max_feature_level=8`, a cluster is upgraded and rolled back node by node, while all its nodes write."""
+    """With the previous release's level as `max_feature_level`, a cluster is upgraded and rolled back node by node,
+    while all its nodes write."""
     nodes = make.cluster(own_addresses(3))
     with Load(nodes) as load:
         for tree in (ROOT, old_release.sources(PREVIOUS)):
             for node in nodes:
                 node.kill() if node is nodes[1] else node.close()
                 node.tree = tree
-                node.use_options(max_feature_level=OLDEST.level)
+                node.use_options(max_feature_level=EARLIER_LEVELS[PREVIOUS])
                 start_all([node])
                 load.wait_for_writes()
     found = equal_copies(nodes)

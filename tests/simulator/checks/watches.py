@@ -103,8 +103,8 @@ class WatchChecks:
             case cmd.DeletePrefix(prefix):
                 under = [key for key in self._items if isinstance(key, str) and key.startswith(prefix)]
                 return [self._removed(key) for key in under] or None
-            case cmd.Increment(key) if isinstance(result, bytes):
-                return [self._set(key, result)]
+            case cmd.Increment(key):
+                return [self._set(key, result)] if isinstance(result, bytes) else None
             case cmd.Transact(_, writes):
                 return self._transacted(writes) if result == len(self.truth) else None
             case (
