@@ -125,13 +125,18 @@ class Jobs:
         by_thread = [drawn[number::threads] for number in range(threads)]
         return run_threads(operations[kind], by_thread, seconds)
 
-    def calls(self, *, call: str, value_bytes: int, seconds: float, threads: int = 1) -> dict[str, Any]:
-        """Make one of the calls of `suite/calls.py` or `suite/counters.py` again and again. Each thread has a key of
-        its own."""
+    def calls(self, *, call: str, value_bytes: int, seconds: float) -> dict[str, Any]:
+        """Make one of the calls of `suite/calls.py` again and again."""
         store: Any = self._store
-        operation = store.prepare_call(call, os.urandom(value_bytes))
-        keys = [[call], *([f"{call} {number}"] for number in range(1, threads))]
-        return run_threads(operation, keys, seconds)
+        return run_threads(store.prepare_call(call, os.urandom(value_bytes)), [[call]], seconds)
+
+    def counter(self, *, call: str, threads: int, seconds: float, pipelined: bool = False) -> dict[str, Any]:
+        """Make one of the calls of `suite/counters.py` from several threads. Each has an order of its own."""
+        store: Any = self._store
+        keys = [f"orders/{number}" for number in range(threads)]
+        if pipelined:
+            return dict(store.pipelined_counts(call, keys, seconds))
+        return run_threads(store.prepare_counter(call), [[key] for key in keys], seconds)
 
     def http_put(self, *, value_bytes: int) -> dict[str, str]:
         """Return the `address`, `method`, `path` and `body` of an HTTP request that stores a value on this node."""
@@ -366,11 +371,6 @@ class Jobs:
     def sum_of_numbers(self, *, keys: int) -> int:
         store: Any = self._store
         return sum(int(store.strong_get(key_of(number))) for number in range(keys))
-
-    def increments(self, *, threads: int, seconds: float) -> dict[str, Any]:
-        """Increment one number from several threads."""
-        store: Any = self._store
-        return run_threads(lambda _: store.dict.increment("number"), samples(threads, 1), seconds)
 
     def appends(self, *, threads: int, seconds: float) -> dict[str, Any]:
         """Append to one stream from several threads."""

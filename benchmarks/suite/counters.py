@@ -1,46 +1,105 @@
-"""What a shared counter costs a transaction, and what `transform` costs beside `edit`.
+"""64 threads on one counter: increments with a type or a bound, and orders with and without a debit.
 
-Each of 64 threads has a key of its own, which its transactions read and write. With a counter, each transaction also
-increments one number that all threads share. `edit` and `transform` change a list, from one thread.
+Each system does these in its best way. etcd can't add, but counts the writes to a key, and can compare that count with
+a bound. For a debit of any amount, its callers take turns to compare and swap. Redis is a single server that syncs each
+write, and runs a script for a bound. Its client is in the benchmark's own process.
 """
 
-from itertools import product
+import shutil
+from collections.abc import Callable
+from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
 
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.settings import Measured, Settings, complaints
-from benchmarks.reports.results import Row, Step
+from benchmarks.reports.results import Caveat, Row
+from benchmarks.suite.sessions import SYNCED, running
+from benchmarks.support.measure import Operation, run_threads
+from benchmarks.systems import etcd
+from benchmarks.systems.store import ORDER, PLENTY, PRICE
+from replidict.testing.cluster import free_addresses
 
-COMPARISONS = (
-    (64, ("no counter", "counter, returning=False", "counter")),
-    (1, ("edit", "transform")),
-)
-"""Each number of threads with its calls. The first call is the one with which the others are compared."""
+THREADS = 64
+
+BASELINES = {
+    "plain": "plain",
+    "typed": "plain",
+    "bounded": "plain",
+    "order": "order",
+    "order with a debit": "order",
+    "order with a debit that reads": "order",
+}
+"""Each call, and the one with which it is compared."""
+
+COMMON = ("plain", "bounded", "order", "order with a debit")
+"""The calls that all systems have."""
+
+BOUNDED_SCRIPT = """
+if tonumber(redis.call('GET', KEYS[1]) or 0) >= tonumber(ARGV[1]) then return redis.error_reply('out of range') end
+return redis.call('INCR', KEYS[1])
+"""
+DEBIT_SCRIPT = """
+if tonumber(redis.call('GET', KEYS[1])) < tonumber(ARGV[1]) then return redis.error_reply('out of range') end
+redis.call('DECRBY', KEYS[1], ARGV[1])
+return redis.call('SET', KEYS[2], ARGV[2])
+"""
+
+
+def rows(system: str, calls: tuple[str, ...], run: Callable[[str], dict[str, Any]]) -> Measured:
+    run(calls[0])  # warms up
+    rates = {}
+    for call in calls:
+        found = run(call)
+        rates[call] = found["per s"]
+        figures = {"per s": found["per s"], "rate / baseline": found["per s"] / rates[BASELINES[call]]}
+        yield Row(system, {"call": call}, figures)
+        yield from complaints(f"{system}, {call}", found)
+
+
+def with_cluster(settings: Settings, system: str, seconds: float) -> Measured:
+    with settings.cluster(system) as cluster:
+        job = partial(cluster.at("leader").call, "counter", threads=THREADS, seconds=seconds)
+        yield from rows(system, tuple(BASELINES) if system == "replidict" else COMMON, lambda call: job(call=call))
+        if system == "etcd":
+            yield from rows(etcd.PIPELINED, COMMON[:3], lambda call: job(call=call, pipelined=True))
+
+
+def with_redis(settings: Settings, seconds: float) -> Measured:
+    [address] = free_addresses(1)
+    host, port = address.split(":")
+    command = ["redis-server", "--bind", host, "--port", port, "--appendonly", "yes", "--appendfsync", "always"]
+    with (
+        TemporaryDirectory(prefix="counters-", dir=settings.directory) as root,
+        running([*command, "--dir", root], address, Path(root)),
+        import_module("redis").Redis(host, int(port), max_connections=THREADS) as client,
+    ):
+        client.set("balance", PLENTY)
+        bounded = client.register_script(BOUNDED_SCRIPT)
+        debit = client.register_script(DEBIT_SCRIPT)
+        operations: dict[str, Operation] = {
+            "plain": lambda _: client.incr("count"),
+            "bounded": lambda _: bounded(["count"], [PLENTY]),
+            "order": lambda key: client.set(key, ORDER),
+            "order with a debit": lambda key: debit(["balance", key], [PRICE, ORDER]),
+        }
+        keys = [[f"orders/{number}"] for number in range(THREADS)]
+        yield from rows(SYNCED, COMMON, lambda call: run_threads(operations[call], keys, seconds))
 
 
 def measure(settings: Settings) -> Measured:
-    """The calls take turns in many short rounds, so that a slow moment of the machine affects them alike."""
-    rounds = settings.pick(7, 1)
-    seconds = settings.pick(0.5, 0.1)
-    with settings.cluster("replidict") as cluster:
-        client = cluster.at("leader")
-        client.call("writes", threads=1, seconds=seconds)
-        for number, (threads, calls) in product(range(1, rounds + 1), COMPARISONS):
-            yield Step(f"round {number} of {rounds}")
-            results = [
-                client.call("calls", call=call, value_bytes=100, seconds=seconds, threads=threads) for call in calls
-            ]
-            for call, found in zip(calls, results, strict=True):
-                figures = {name: found[name] for name in ("p50 ms", "per s")}
-                figures["rate / first"] = found["per s"] / results[0]["per s"]
-                yield Row("replidict", {"threads": threads, "call": call}, figures)
-                yield from complaints(call, found)
+    seconds = settings.pick(1.0, 0.1)
+    for system in settings.with_peers("etcd"):
+        yield from with_cluster(settings, system, seconds)
+    if shutil.which("redis-server") and find_spec("redis"):
+        yield from with_redis(settings, seconds)
+    else:
+        yield Caveat("Redis is left out: it needs `redis-server` on the PATH, and pip install --group bench")
 
 
 BENCHMARK = Benchmark(
-    "counters",
-    "Transactions with a shared counter, and transform beside edit",
-    measure,
-    repeated=False,
-    published=False,
-    compared=False,
+    "counters", f"One counter and {THREADS} threads", measure, compare=("per s",), against=("etcd", SYNCED)
 )

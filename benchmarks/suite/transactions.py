@@ -1,4 +1,4 @@
-"""Transactions of two keys with few and with many conflicts, and increments of one number.
+"""Transactions of two keys with few and with many conflicts.
 
 Each transaction reads two numbers and moves 1 between them. After a conflict, it runs again. The etcd client reads in
 one transaction, and writes in a second one that compares revisions, and returns the new values after a conflict.
@@ -30,10 +30,6 @@ def measure(settings: Settings) -> Measured:
                     what: dict[str, str | int] = {"what": "transaction of two keys", "threads": threads, "keys": keys}
                     yield Row(system, {**what, "a thread uses": used}, figures)
                     yield from complaints(f"{system}, transactions, {threads} threads on {keys} keys", found)
-            if system == "replidict" and settings.all_cases:
-                found = client.call("increments", threads=64, seconds=seconds)
-                yield Row(system, {"what": "increment", "threads": 64, "keys": 1}, latency(found))
-                yield from complaints("replidict, increments", found)
     yield Note("the slowest call is the longest that a caller waited, all runs of its body and its pauses included")
     yield Note(
         "etcd: read in one transaction from the member's copy, write in one that compares revisions, again if not"
@@ -42,7 +38,7 @@ def measure(settings: Settings) -> Measured:
 
 BENCHMARK = Benchmark(
     "transactions",
-    "Transactions of two keys, and increments",
+    "Transactions of two keys",
     measure,
     compare=("p50 ms", "max ms", "per s"),
     against=("etcd",),

@@ -7,6 +7,7 @@ from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from queue import SimpleQueue
+from threading import Lock
 from typing import Any
 
 import msgspec
@@ -15,7 +16,7 @@ from benchmarks.support.measure import Operation, cycle_for
 from benchmarks.support.processes import Failed
 from benchmarks.systems import etcd_wire as wire
 from benchmarks.systems.etcd_pipeline import run_calls
-from benchmarks.systems.store import Value
+from benchmarks.systems.store import ORDER, PLENTY, PRICE, Value
 
 TIMEOUT = 10.0
 RETRY_TIMEOUT = 0.1  # a write that was passed to a dead leader is never answered, so try again soon
@@ -188,6 +189,29 @@ class Etcd:
         }
         return operations[call]
 
+    def prepare_counter(self, call: str) -> Operation:
+        """Return a function that makes one of the calls of `suite/counters.py`. It takes the key of an order."""
+        if call != "order with a debit":
+            return lambda key: self._txn(_counter_request(call, key), timeout=TIMEOUT)
+        turn = Lock()  # the callers of this process then neither conflict nor have to read
+        balance = PLENTY
+        revision = wire.revision_of(self._put(wire.put_request(b"balance", b"%d" % balance), timeout=TIMEOUT))
+
+        def debit(key: str) -> None:
+            nonlocal balance, revision
+            with turn:
+                balance -= PRICE
+                puts = [wire.put_request(b"balance", b"%d" % balance), wire.put_request(key.encode(), ORDER)]
+                response = self._txn(wire.txn_request(puts, [(b"balance", revision)]), timeout=TIMEOUT)
+                assert wire.succeeded(response), "nobody else changes the balance"
+                revision = wire.revision_of(response)
+
+        return debit
+
+    def pipelined_counts(self, call: str, keys: list[str], seconds: float) -> dict[str, Any]:
+        requests = [_counter_request(call, key) for key in keys]
+        return self._checked_writes(TXN, cycle_for(requests, seconds), len(keys))
+
     def http_put(self, key: str, text: str) -> dict[str, str]:
         """Return the parts of a request to the JSON gateway that stores a value."""
         body = msgspec.json.encode({"key": key.encode(), "value": text.encode()})  # bytes become Base64
@@ -227,6 +251,14 @@ class EtcdLock:
 
 def _plus(amount: int, number: bytes) -> bytes:
     return b"%d" % (int(number or 0) + amount)
+
+
+def _counter_request(call: str, key: str) -> bytes:
+    """Return the transaction for an order, or for a count by one. The key's version is the count."""
+    if call == "order":
+        return wire.txn_request([wire.put_request(key.encode(), ORDER)])
+    condition = wire.version_below(b"count", PLENTY) if call == "bounded" else b""
+    return condition + wire.txn_request([wire.put_request(b"count", b"") + wire.WITH_PREVIOUS])
 
 
 def _update_request(pairs: dict[str, Value]) -> bytes:

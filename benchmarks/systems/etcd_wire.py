@@ -9,6 +9,9 @@ from collections.abc import Iterable, Iterator
 VARINT = 0
 BYTES = 2
 
+WITH_PREVIOUS = b"\x20\x01"
+"""The field of a PutRequest that asks for the previous value and version."""
+
 
 def varint(number: int) -> bytes:
     out = bytearray()
@@ -76,6 +79,11 @@ def txn_request(
     success = [bytes_field(2, bytes_field(2, put)) for put in puts]
     failure = [bytes_field(3, bytes_field(1, each)) for each in otherwise]
     return b"".join(conditions + success + failure)
+
+
+def version_below(key: bytes, bound: int) -> bytes:
+    """The field of a TxnRequest with the condition that a key has been written fewer times than this."""
+    return bytes_field(1, number_field(1, 2) + bytes_field(3, key) + number_field(4, bound))
 
 
 def read_request(ranges: list[bytes]) -> bytes:

@@ -4,12 +4,12 @@ from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import Future
 from dataclasses import asdict
-from functools import cached_property
+from functools import cached_property, partial
 from time import perf_counter
 from typing import Any
 
 from benchmarks.support.measure import Operation, cycle_for, summary
-from benchmarks.systems.store import Value
+from benchmarks.systems.store import ORDER, PLENTY, PRICE, Value
 from replidict import Lock, Options, ReplicatedDict, Transaction
 lazy from replidict.http import app, server  # they need an extra
 
@@ -86,10 +86,9 @@ class Replidict:
         return runs
 
     def prepare_call(self, call: str, value: bytes) -> Operation:
-        """Return a function that makes one of the calls of `suite/calls.py` or `suite/counters.py`. It takes a key,
-        which is the call's name for the first thread."""
+        """Return a function that makes one of the calls of `suite/calls.py`. It takes the call's name as its key."""
         d: ReplicatedDict[str, Any] = self.dict
-        d[call] = {"increment": 0, "edit": [value], "transform": [value]}.get(call, value)
+        d[call] = {"increment": 0, "edit": [value]}.get(call, value)
         lock = d.lock(call)
         queue = d.queue("calls/")
 
@@ -99,11 +98,6 @@ class Replidict:
         def edit(key: str) -> None:
             with d.edit(key) as values:
                 values[0] = values[0][::-1]
-
-        def order(t: Transaction[str, Any], key: str) -> None:
-            t[key] = t.get(key, value)[::-1]
-            if call != "no counter":
-                t.increment("orders", returning=call == "counter")
 
         def hold_lock(_key: str) -> None:
             lock.acquire()
@@ -118,14 +112,28 @@ class Replidict:
             "increment": d.increment,
             "transact": lambda key: d.transact(reverse, key),
             "edit": edit,
-            "transform": lambda key: d.transform(key, lambda values: [values[0][::-1]]),
-            "no counter": lambda key: d.transact(order, key),
-            "counter": lambda key: d.transact(order, key),
-            "counter, returning=False": lambda key: d.transact(order, key),
             "lock": hold_lock,
             "job": run_job,
         }
         return operations[call]
+
+    def prepare_counter(self, call: str) -> Operation:
+        """Return a function that makes one of the calls of `suite/counters.py`. It takes the key of an order."""
+        d: ReplicatedDict[str, Any] = self.dict
+        numbers = d.sub("numbers/", type=int)
+        numbers["balance"] = PLENTY
+
+        def order(t: Transaction[str, Any], key: str) -> None:
+            t[key] = ORDER
+            if call != "order":
+                t.sub(numbers).increment("balance", -PRICE, minimum=0, returning=call.endswith("reads"))
+
+        increments: dict[str, Operation] = {
+            "plain": lambda _: d.increment("count"),
+            "typed": lambda _: numbers.increment("count"),
+            "bounded": lambda _: d.increment("count", maximum=PLENTY),
+        }
+        return increments.get(call, partial(d.transact, order))
 
     def http_put(self, key: str, text: str) -> dict[str, str]:
         """Return the parts of an HTTP request that stores a value."""

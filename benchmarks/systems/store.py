@@ -4,6 +4,14 @@ from typing import Any, Protocol
 
 type Value = bytes | str | dict[str, Any]
 
+ORDER = bytes(100)
+"""The value of an order in the benchmark `counters`."""
+
+PRICE = 7
+
+PLENTY = 10**15
+"""A balance or a limit that no run uses up."""
+
 
 class Store(Protocol):
     """A client of a system under test."""
