@@ -173,7 +173,7 @@ def test_no_method_is_missing() -> None:
     not_coroutines = {
         "items", "keys", "leader", "lease", "lock", "locks", "on_stop", "queue", "queues", "register", "revision",
         "run_as_leader", "scan", "semaphore", "status", "stream", "sub", "transaction", "ttl", "values", "watch",
-        "edit", "on_change",
+        "edit", "index", "on_change",
     }  # fmt: skip
     names = {name for name in dir(ReplicatedDict) if not name.startswith("_")} - only_blocking
     assert {name for name in dir(AsyncDict) if not name.startswith("_")} == names | {"read"}

@@ -59,6 +59,8 @@ FAILURES = {
     "typed write": lambda d: d.sub("users/", type=User).set("a", 1),
     "typed snapshot": lambda d: d.sub("users/", type=User).snapshot(),
     "typed watch": watch_typed,
+    "index": lambda d: d.index(len).get("a"),
+    "order of an index": lambda d: d.index(str).scan(start=1),
     "edit": lambda d: d.edit("absent").__enter__(),
     "transaction": lambda d: in_transaction(d, lambda t: t["absent"]),
     "transact": lambda d: d.transact(lambda t: t.sub("sessions/")["absent"]),

@@ -257,6 +257,7 @@ WAITING: dict[str, tuple[Callable[[Dict], object], type[ReplidictError]]] = {
     "watch, for a while": (lambda d: d.watch().next(timeout=20), ReplidictError),
     "edit": (lambda d: d.edit("list", []).__enter__(), NotCommitted),
     "on_change": (lambda d: d.on_change(print), ReplidictError),
+    "index": (lambda d: d.index(pytest.fail).get(1), ReplidictError),  # its function must not run there
     "watch with snapshot": (lambda d: d.watch(snapshot=True), ReplidictError),
 }
 

@@ -23,6 +23,11 @@ async def catch_up(listener):
     assert await done(listener.catch_up())
 
 
+async def keys_in_index(d):
+    """An index needs a copy, so a dict without one can only list its keys."""
+    return [*await done(d.index(bool).get(True))] if copy_of(d).lists("") else list(d)
+
+
 async def open_schedule(d, prefix):
     schedule = await done(d.queue(prefix).schedule("nightly", 1, every=10**9))
     await done(schedule.close())
@@ -175,6 +180,7 @@ LISTING = {
     "ReplicatedDict.copy": (lambda d: list(blocking(d).copy()), READABLE),
     "ReplicatedDict.snapshot": (lambda d: d.snapshot(), {key: key for key in READABLE}),
     "ReplicatedDict.scan": (lambda d: [key for key, _ in d.scan("l/", limit=2, reverse=True)], ["l/own/b", "l/own/a"]),
+    "ReplicatedDict.index": (keys_in_index, READABLE),
     "ReplicatedDict.locks": (lambda d: [each.name for each in blocking(d).locks()], ["l/flags/lock"]),
     "ReplicatedDict.queues": (lambda d: list(blocking(d).queues()), ["l/flags/jobs/"]),
     "ReplicatedDict.quotas": (lambda d: d.quotas(), ()),

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from inspect import isawaitable
 
 from replidict.aio import AsyncDict
+from tests.support.internals import copy_of
 
 PREFIXES = "a/", "b/"
 """All names begin with one of these. The partial copies of the tests have only the first."""
@@ -89,6 +90,18 @@ async def reads(d, n):
     assert all([view.copy(), view.snapshot(), [*view.keys()], [*view.values()], [*view.items()], len(view)])
     d.status()
     await do(d.delete(key))
+
+
+async def lookups(d, n):
+    """Only a dict that copies the keys has indexes."""
+    view = d.sub(name(n), type=Order)
+    if copy_of(d).lists(name(n)):
+        index = view.index(lambda order: order.number)
+        await do(index.get(n)), await do(index.scan())
+        await do(view.set("order", Order(n)))
+        await do(index.get(n, linearizable=True))
+        await do(index.scan(start=n, limit=1))
+        await do(view.delete("order"))
 
 
 async def transactions(d, n):
@@ -223,5 +236,5 @@ async def administration(d, n):
     await do(d.members())
 
 
-USES = [writes, bulk_writes, reads, transactions, watches, leases, locks, jobs, streams, background_work]
+USES = [writes, bulk_writes, reads, lookups, transactions, watches, leases, locks, jobs, streams, background_work]
 """What any dict can do. `administration` also needs the cluster's secret."""

@@ -203,7 +203,7 @@ def test_what_would_wait_in_real_time_is_refused(tmp_path) -> None:
     because only simulated time could end the wait. The test tries all methods except the plain reads."""
     ReplicatedDict(tmp_path).close()
     reads = "aio attach connect copy get items keys leader locks on_stop queues restore revision scan snapshot status"
-    reads += " get_many queue stream sub ttl usage values with_consistency"
+    reads += " get_many index queue stream sub ttl usage values with_consistency"
     writes = {name for name in dir(ReplicatedDict) if not name.startswith("_")} - {"versioned", *reads.split()}
     arguments: dict[str, tuple[Any, ...]] = {
         "barrier": (), "clear": (), "close": (), "lease": (), "members": (), "popitem": (), "transaction": (),

@@ -73,6 +73,8 @@ class _SimulatedCore(DictCore[Any, Any]):
     """Outside the workloads, every read is current: `simulate` calls `check` only after all nodes have applied the same
     entries."""
 
+    may_use_threads = False
+
     @override
     def run[*Arguments, Returned](
         self, steps: Callable[[Waiter, *Arguments], Steps[Returned]], *arguments: *Arguments
