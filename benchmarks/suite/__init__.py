@@ -6,6 +6,6 @@ from benchmarks.harness.benchmark import Benchmark
 
 NAMES = (
     "latency calls writes sizes reads failover busy copies sessions restart large transactions locks watch prefixes "
-    "counters values bulk durability idle usage quotas costs"
+    "counters values bulk durability idle usage quotas indexes costs"
 )
 BENCHMARKS: tuple[Benchmark, ...] = tuple(import_module(f"benchmarks.suite.{name}").BENCHMARK for name in NAMES.split())

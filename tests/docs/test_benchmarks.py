@@ -22,7 +22,7 @@ from benchmarks.harness.settings import Settings
 from benchmarks.reports import machine, page
 from benchmarks.reports.results import ANY, Result, Row, Step, load, medians
 from benchmarks.reports.terminal import plain
-from benchmarks.suite import BENCHMARKS, calls, counters, latency
+from benchmarks.suite import BENCHMARKS, calls, counters, indexes, latency
 from benchmarks.suite.latency import timed
 from benchmarks.suite.locks import between
 from benchmarks.support.measure import percentile, run_threads
@@ -95,6 +95,14 @@ def test_counters_are_timed_beside_a_transaction_without_one(tmp_path: Path) -> 
     found = [each for each in counters.measure(Settings(tmp_path, quick=True, peers=())) if not isinstance(each, Step)]
     assert [row.case["call"] for row in found] == [call for _, names in counters.COMPARISONS for call in names]
     assert all(row.figures["rate / first"] > 0 for row in found)
+
+
+@pytest.mark.exhaustive
+def test_each_row_of_the_indexes_table_is_measured(tmp_path: Path) -> None:
+    """`indexes` has a positive figure for each."""
+    rows = [each for each in indexes.measure(Settings(tmp_path, quick=True, peers=())) if isinstance(each, Row)]
+    measured = {(row.case["what"], unit) for row in rows for unit, figure in row.figures.items() if figure > 0}
+    assert measured == {(row["what"], row["figure"]) for row in page.TABLES["indexes"]["rows"].values()}
 
 
 def test_each_everyday_call_is_timed_beside_a_write(tmp_path: Path) -> None:
