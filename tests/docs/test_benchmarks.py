@@ -20,7 +20,7 @@ from benchmarks.harness.clusters import cluster
 from benchmarks.harness.jobs import Jobs
 from benchmarks.harness.settings import Settings
 from benchmarks.reports import machine, page
-from benchmarks.reports.results import ANY, Result, Row, Step, load, medians
+from benchmarks.reports.results import ANY, Result, Row, load, medians
 from benchmarks.reports.terminal import plain
 from benchmarks.suite import BENCHMARKS, calls, counters, indexes, latency
 from benchmarks.suite.latency import timed
@@ -90,11 +90,11 @@ def test_make_bench_prints_the_latency_of_writes(tmp_path: Path) -> None:
 
 
 @pytest.mark.exhaustive
-def test_counters_are_timed_beside_a_transaction_without_one(tmp_path: Path) -> None:
+def test_each_row_of_the_counters_table_is_measured(tmp_path: Path) -> None:
     """`counters` has a rate for each of its calls, and none of them fails."""
-    found = [each for each in counters.measure(Settings(tmp_path, quick=True, peers=())) if not isinstance(each, Step)]
-    assert [row.case["call"] for row in found] == [call for _, names in counters.COMPARISONS for call in names]
-    assert all(row.figures["rate / first"] > 0 for row in found)
+    found = counters.with_cluster(Settings(tmp_path, quick=True, peers=()), "replidict", seconds=0.1)
+    measured = [row.case["call"] for row in found if row.figures["per s"] > 0]
+    assert measured == [row["call"] for row in page.TABLES["counters"]["rows"].values()]
 
 
 @pytest.mark.exhaustive
