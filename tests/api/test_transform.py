@@ -90,6 +90,7 @@ def test_the_advice_for_storing_none_gives_the_ttl_that_transform_would(d, trans
     advice = re.search(r"call (set\(.*\)) instead", str(raised.value))[1]
     eval(f"owners.{advice}")
     assert owners["7"] is None and expected / 2 < owners.ttl("7") <= expected + 1
+    assert ("Leave out keep_ttl if the key is absent" in str(raised.value)) == ("keep_ttl" in advice)
 
 
 @pytest.mark.parametrize("transform", [on_the_dict, in_a_transaction])

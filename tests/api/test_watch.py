@@ -8,6 +8,7 @@ import warnings
 import weakref
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -453,3 +454,15 @@ def test_a_typed_watch_gets_past_previous_values_that_do_not_fit(d: Dict) -> Non
         for _ in range(2):
             with pytest.raises(DecodingError, match="Nothing was changed"):
                 watch.next(TIMEOUT)
+
+
+def test_a_watch_with_a_custom_codec_gets_past_a_previous_value(tmp_path: Path) -> None:
+    """The value was migrated, so no repair would help."""
+    codec = SimpleNamespace(encode=str.encode, decode=int)
+    with ReplicatedDict[Any, Any](tmp_path / "d", codec=codec) as d:
+        d["k"] = "one"
+        with d.watch() as watch:
+            d["k"] = "1"
+            with pytest.raises(DecodingError, match="needs no repair"):
+                watch.next(TIMEOUT)
+            assert [(event.value, event.previous) for event in watch.next(TIMEOUT).events] == [(1, None)]

@@ -566,3 +566,18 @@ def test_only_records_that_can_change_are_checked_for_changes(d, kind, part, is_
         with mock.patch.object(ValueCodec, "has_changed", return_value=False) as has_changed:
             view.transact(lambda t: t.set("8", t["7"]))
         assert has_changed.called == is_checked, record
+
+
+def test_a_change_is_noticed_if_pydantic_does_not_enforce_frozen(d):
+    """That option has no effect on a plain dataclass."""
+
+    @pydantic.with_config(frozen=True)
+    @dataclass
+    class Count:
+        n: pydantic.PositiveInt
+
+    counts = d.sub("counts/", type=Count)
+    counts["k"] = Count(1)
+    with pytest.raises(LostChangeWarning), counts.transaction() as t:
+        count = t["k"]
+        count.n = 5

@@ -9,6 +9,7 @@ from contextvars import Context
 from dataclasses import replace
 from functools import partial, partialmethod
 from types import NoneType, SimpleNamespace
+from unittest import mock
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -291,6 +292,15 @@ def test_a_save_after_a_logout_changes_nothing(d, plain_cache, save):
     with pytest.raises(UpdateError):
         save(session)
     assert d.revision == revision
+
+
+def test_a_save_calls_a_mock_of_djangos(plain_cache):
+    """A program's tests may have patched it."""
+    plain_cache()
+    session = logged_in()
+    with mock.patch.object(djangos.SessionStore, "save") as save:
+        session.save()
+    save.assert_called_once()
 
 
 def test_the_caches_own_set_creates_a_session(caches):
