@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import Future
 from dataclasses import asdict
-from functools import cached_property, partial
+from functools import cached_property
 from time import perf_counter
 from typing import Any
 
@@ -133,7 +133,7 @@ class Replidict:
             "typed": lambda _: numbers.increment("count"),
             "bounded": lambda _: d.increment("count", maximum=PLENTY),
         }
-        return increments.get(call, partial(d.transact, order))
+        return increments.get(call, lambda key: d.transact(order, key))
 
     def http_put(self, key: str, text: str) -> dict[str, str]:
         """Return the parts of an HTTP request that stores a value."""

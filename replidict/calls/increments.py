@@ -8,6 +8,8 @@ Rules:
 3. Below feature level 10, the nodes know neither types nor bounds, and an increment doesn't give way.
 4. An increment gives way to a call that has its key's turn (see `calls.turns`), or else that call would starve. The
    nodes refuse it then, and its caller sends it again once it shares the lock.
+5. A task's increment without a type or bound doesn't give way. Like a `set`, it stays pending if the task is cancelled,
+   and is applied before the writes that later tasks start. A second attempt would do neither.
 """
 
 from collections.abc import Callable, Hashable
@@ -19,7 +21,7 @@ from msgspec.structs import replace
 from replidict.calls.arguments import ttl_of
 from replidict.calls.encoding import encoded_value
 from replidict.calls.keyspace import Keyspace, revision_in
-from replidict.calls.turns import MayWait, SharedTurn
+from replidict.calls.turns import LOSSES, MayWait, SharedTurn
 from replidict.calls.value_codec import ValueCodec
 from replidict.errors import OutOfRange
 from replidict.fsm import commands as cmd
@@ -83,17 +85,12 @@ def _range_error(refusal: Refusal) -> OutOfRange:
 # -- sums of the nodes ------------------------------------------------------------------------------------------------
 
 
-def nodes_add_for(values: ValueCodec, copy: DictCopy) -> bool:
-    """Whether the nodes can check the type, the bounds and the turns of a view's increments."""
-    return values.is_addable and copy.feature_level.current >= cmd.ConditionalIncrement.level
-
-
 def for_nodes(
     increment: cmd.Increment, values: ValueCodec, copy: DictCopy, turns: tuple[str, ...]
 ) -> cmd.ConditionalIncrement | None:
     """Return a command that stores what `summed` would, or else fails. It gives way to the locks named in `turns`.
     Returns None if there is no such command."""
-    if not nodes_add_for(values, copy):
+    if not values.is_addable or copy.feature_level.current < cmd.ConditionalIncrement.level:
         return None
     kind = None
     if values.converter is not None and values.converter.number is not None:
@@ -120,15 +117,17 @@ def _keeps_kind(increment: cmd.Increment, kind: type, values: ValueCodec) -> boo
 
 def add_on_nodes(waiter: Waiter, prepared: Prepared, may_wait: MayWait, seconds: float) -> Steps[cmd.Result]:
     """Write a command with increments from `for_nodes`, and return its result. Raises `OutOfRange`. The increments give
-    way for at most half of the timeout, and only if the caller may wait."""
+    way for at most half of the timeout, at most `LOSSES` times, and only if the caller may wait."""
     copy = waiter.copy
     began = copy.clock()
     result = yield from waiter.write(prepared, seconds)
+    refusals = 0  # a transaction may be refused for one key after another
     while type(result) is list and result[:1] == [cmd.OUT_OF_TURN]:
+        refusals += 1
         turn = SharedTurn(waiter, result[1].decode())
         try:
             has_turn = may_wait(copy) and (yield from turn.take(until=began + seconds / 2))
-            if not has_turn:
+            if not has_turn or refusals == LOSSES:
                 prepared = replace(prepared, operation=_without_turns(prepared.operation))
             result = yield from waiter.write(prepared, time_for_write(copy, began + seconds, seconds))
         finally:

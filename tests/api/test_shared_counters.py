@@ -1,5 +1,6 @@
 """Counters that many writers share stay exact through a failover."""
 
+import asyncio
 from contextlib import suppress
 from functools import partial
 from itertools import count, takewhile
@@ -7,7 +8,7 @@ from threading import Event
 
 import pytest
 
-from replidict import ClosedError, OutcomeUnknown, OutOfRange
+from replidict import ClosedError, OutcomeUnknown, OutOfRange, TransactionConflict
 from replidict.testing import Cluster, simulate
 from tests.support.clusters import wait_until
 from tests.support.concurrency import in_threads
@@ -82,7 +83,7 @@ def test_counters_are_exact_in_a_simulation():
 
 
 def test_a_stock_is_never_oversold_in_a_simulation():
-    """Through all faults, the nodes together sell exactly what there was."""
+    """Through all faults, the nodes together sell exactly what there was, also while their debits give way."""
 
     def order(t, key):
         if t.add(key, "tea"):
@@ -92,6 +93,8 @@ def test_a_stock_is_never_oversold_in_a_simulation():
         with suppress(OutOfRange):
             for number in count():
                 await d.transact(order, f"orders/{node}/{number}")
+                with suppress(TransactionConflict):
+                    await d.transform("stock/tea", partial(asyncio.sleep, 0.2))
         with pytest.raises(OutOfRange):
             await d.increment("stock/tea", -1, minimum=0)
 

@@ -15,12 +15,14 @@ from unittest.mock import patch
 import pytest
 
 from replidict import NotCommitted, OutOfRange, ReplicatedDict
+from replidict.calls.turns import LOSSES, SharedTurn
 from replidict.local_copy.waiting import Waiter
 from replidict.testing import simulate
-from tests.support.clusters import QUICK, wait_until
+from tests.support.clusters import QUICK, free_addresses, wait_until
 from tests.support.internals import copy_of
 from tests.support.random_increments import outcomes
 from tests.support.tiers import EFFORT
+from tests.support.wire import SECRET
 
 type Money = Decimal
 
@@ -186,8 +188,11 @@ def transform_under_way(view, key):
             may_end.set()
 
 
-@pytest.mark.parametrize(("kind", "key"), [(None, "n"), (int, LONG)], ids=["plain", "typed and long"])
-@pytest.mark.parametrize("increment", [on_the_dict, through_aio, unread_in_a_transaction])
+@pytest.mark.parametrize(
+    ("increment", "kind", "key"),
+    [(on_the_dict, None, "n"), (through_aio, int, "n"), (unread_in_a_transaction, None, "n"), (on_the_dict, int, LONG)],
+    ids=["plain", "aio", "unread", "long"],
+)
 def test_an_increment_waits_for_the_turn_of_a_transform(any_dict, increment, kind, key):
     """Otherwise the `transform` would raise `TransactionConflict`."""
     view = any_dict.sub("usage/", type=kind)
@@ -197,6 +202,48 @@ def test_an_increment_waits_for_the_turn_of_a_transform(any_dict, increment, kin
         wait_until(lambda: copy_of(any_dict).locks.was_in_line, "the increment waits")
     assert (transforming.result(), incrementing.result(), view[key]) == (10, None, 11)
     assert not copy_of(any_dict).locks.asked
+
+
+def test_the_increment_of_a_token_waits_too(tmp_path):
+    """The right to a key includes its locks."""
+    [address] = free_addresses(1)
+    with ReplicatedDict(tmp_path, address=address, secret=SECRET, options=QUICK, timeout=60) as d:
+        d[LONG] = 1
+        token = d.create_token("t", write=[LONG.rpartition("/")[0] + "/"])
+        with ReplicatedDict.connect(address, token=token, timeout=60) as client:
+            client.wait_ready()
+            with transform_under_way(d, LONG) as (pool, transforming):
+                incrementing = pool.submit(client.increment, LONG, maximum=99)
+                wait_until(lambda: copy_of(client).locks.was_in_line, "the increment waits")
+            assert (transforming.result(), incrementing.result()) == (10, 11)
+
+
+def test_a_plain_increment_of_a_task_survives_its_cancellation_and_keeps_its_place(d):
+    """So it doesn't give way."""
+
+    async def cancel_and_overwrite():
+        task = asyncio.create_task(d.aio.increment("n"))
+        await asyncio.sleep(0)
+        task.cancel()
+        return await asyncio.gather(d.aio.increment("n"), d.aio.set("n", 0))
+
+    d["n"] = 1
+    with transform_under_way(d, "n"):
+        total, _ = asyncio.run(cancel_and_overwrite())
+        assert (total, d["n"]) == (3, 0)
+
+
+def test_a_transaction_gives_way_only_a_few_times(d):
+    """One that increments many busy keys would otherwise find the next one locked each time."""
+
+    def grant_at_once(until):
+        yield from ()
+        return True
+
+    d["n"] = 1
+    with transform_under_way(d, "n"), patch.object(SharedTurn, "take", side_effect=grant_at_once) as take:
+        unread_in_a_transaction(d, "n")
+        assert (d["n"], take.call_count) == (2, LOSSES)
 
 
 @pytest.mark.parametrize("increment", [on_the_dict, unread_in_a_transaction])
@@ -226,19 +273,13 @@ def bill(t):
     t["usage/acme"] = 0
 
 
-def bill_all(t):
-    usage = t.sub("usage/")
-    t["invoice"] = sum(usage.values())
-    usage.clear()
-
-
 COUNTS = {
     "typed": lambda a: a.sub("usage/", type=int).increment("acme", timeout=60),
     "unread": lambda a: a.transact(lambda t: t.increment("usage/acme", returning=False), timeout=60),
 }
 READERS = {
     "key": lambda a: a.transact(bill),
-    "prefix": lambda a: a.transact(bill_all),
+    "transform": lambda a: a.transform("usage/acme", abs),
     "pop": lambda a: a.sub("usage/", type=int).pop("acme"),
 }
 
