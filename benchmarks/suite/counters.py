@@ -24,6 +24,7 @@ from benchmarks.systems.store import ORDER, PLENTY, PRICE
 from replidict.testing.cluster import free_addresses
 
 THREADS = 64
+TURNS = 3
 
 BASELINES = {
     "plain": "plain",
@@ -50,14 +51,15 @@ return redis.call('SET', KEYS[2], ARGV[2])
 
 
 def rows(system: str, calls: tuple[str, ...], run: Callable[[str], dict[str, Any]]) -> Measured:
+    """Measure the calls in turns, so that a slow moment of the machine affects them alike."""
     run(calls[0])  # warms up
-    rates = {}
-    for call in calls:
+    rates = dict.fromkeys(calls, 0.0)
+    for call in calls * TURNS:
         found = run(call)
-        rates[call] = found["per s"]
-        figures = {"per s": found["per s"], "rate / baseline": found["per s"] / rates[BASELINES[call]]}
-        yield Row(system, {"call": call}, figures)
+        rates[call] += found["per s"] / TURNS
         yield from complaints(f"{system}, {call}", found)
+    for call, rate in rates.items():
+        yield Row(system, {"call": call}, {"per s": rate, "rate / baseline": rate / rates[BASELINES[call]]})
 
 
 def with_cluster(settings: Settings, system: str, seconds: float) -> Measured:
@@ -91,7 +93,7 @@ def with_redis(settings: Settings, seconds: float) -> Measured:
 
 
 def measure(settings: Settings) -> Measured:
-    seconds = settings.pick(1.0, 0.1)
+    seconds = settings.pick(0.5, 0.05)
     for system in settings.with_peers("etcd"):
         yield from with_cluster(settings, system, seconds)
     if shutil.which("redis-server") and find_spec("redis"):
