@@ -581,3 +581,15 @@ def test_a_change_is_noticed_if_pydantic_does_not_enforce_frozen(d):
     with pytest.raises(LostChangeWarning), counts.transaction() as t:
         count = t["k"]
         count.n = 5
+
+
+def test_a_field_may_be_called_model_config(d):
+    """It is not taken for pydantic's options."""
+
+    @dataclass(frozen=True)
+    class Run:
+        model_config: str = "small"
+
+    runs = d.sub("runs/", type=Run)
+    runs["1"] = Run()
+    assert runs.transact(lambda t: t["1"]) == Run()
