@@ -258,10 +258,10 @@ DESTRUCTIVE = REFUSING | {"pop": lambda view: view.pop("k"), "popitem": lambda v
 
 BASED_ON_CURRENT_DATA = "add compare_and_set edit increment replace revert set_if setdefault transform"
 WRITING_NO_GIVEN_KEY = """
-    add_peer aio attach backup barrier break_lock close connect copy create_token get get_many items keys leader lease
-    lock locks members on_change on_stop queue queues quotas remove_peer restore revision revoke_token run_as_leader
-    scan semaphore set_quota snapshot status stream sub tokens transfer_leadership ttl update_token usage values
-    versioned wait_ready watch with_consistency
+    add_peer aio attach backup barrier break_lock close connect copy create_token get get_many index items keys leader
+    lease lock locks members on_change on_stop queue queues quotas remove_peer restore revision revoke_token
+    run_as_leader scan semaphore set_quota snapshot status stream sub tokens transfer_leadership ttl update_token usage
+    values versioned wait_ready watch with_consistency
 """
 
 READS = {

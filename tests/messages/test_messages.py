@@ -158,6 +158,7 @@ WHEN_LEFT_OUT = """
     client_messages.EncodedEntry ttl=None job=None wall_ms=0
     client_messages.EntriesAnswer done=0.0
     client_messages.DiscoverAnswer members=None notices=[]
+    client_messages.IncrementRequest minimum=None maximum=None
     client_messages.JoinRequest voter_count=0 in_place=False
     client_messages.SetWithTtlRequest if_absent=False if_revision=None
     client_messages.SetFencedRequest ttl=None if_absent=False if_revision=None
