@@ -489,13 +489,13 @@ def test_the_way_back_under_load(make: Nodes) -> None:
 
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("held_by", ["an option", "a program"])
-def test_an_unfinished_upgrade_to_the_previous_release_is_not_cut_short(make: Nodes, held_by: str) -> None:
+def test_an_unfinished_upgrade_to_the_oldest_release_is_not_cut_short(make: Nodes, held_by: str) -> None:
     """Level 8 renames the locks of sub-dicts, so it must not come while a program of 1.3.3 holds one. An upgraded node
     of a cluster at level 7 reads, but is not ready, and its writes say what to finish. Even as the leader, it leaves
     the level alone, and the others go on writing. Once nothing holds the level, all nodes write."""
     make.secret = SECRET
     addresses = own_addresses(3)
-    nodes = [make.new(PREVIOUS, own, set(addresses) - {own}) for own in addresses]
+    nodes = [make.new(OLDEST.version, own, set(addresses) - {own}) for own in addresses]
     upgraded, holder, other = nodes
     for node in (upgraded, holder):
         node.use_options(max_feature_level=7)

@@ -170,7 +170,7 @@ def test_every_error_is_explained() -> None:
     page = (ROOT / "docs/guides/errors.md").read_text()
     errors = [name for name in replidict.__all__ if isinstance(getattr(replidict, name), type)]
     errors = [name for name in errors if issubclass(getattr(replidict, name), Exception)]
-    assert len(errors) == 20
+    assert len(errors) == 21
     assert [name for name in errors if f"`{name}`" not in page] == []
 
 

@@ -589,8 +589,8 @@ def test_random_messages(node, token, seed, caplog):
                     holder.ask(q.NOTHING_BUT_ORDER)
                 assert CANARY.encode() not in holder.received
 
-        # The other program's keys, lock and job are untouched.
-        assert {key: value for key, value in node.items() if not str(key).startswith("own/")} == before
+        # The other program's keys, lock and job are untouched. The token's own values need not be decodable.
+        assert {key: node[key] for key in node if not str(key).startswith("own/")} == before
         held.check()
         assert not job.lost.is_set() and len(node.members()) == len(node.tokens()) == 1 and node.revision > 220
     wait_until(lambda: not runner_of(node)._connected._processes, "the node has forgotten the connections")
