@@ -12,8 +12,9 @@ from replidict.aio.waiting import Driver
 from replidict.aio.watch import WaitingIterator
 from replidict.aio.workers import Worker
 from replidict.api.core import DictCore, HasCore
+from replidict.api.jobs import BaseJob
 from replidict.api.locks import Held
-from replidict.api.queues import BaseJob, BaseQueue
+from replidict.api.queues import BaseQueue
 from replidict.api.scheduling.due_times import DueTimes, Zone
 from replidict.api.streams import BaseStream, Entry, EntryReader, RemoteEntryReader, after_of, entry_reader
 from replidict.api.transaction import Transaction
