@@ -1,7 +1,7 @@
 """Sends and receives a broker's messages: jobs that are taken in advance, and values that are not kept."""
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from replidict.api.for_adapters.writes import prepare_transaction
@@ -10,6 +10,7 @@ from replidict.api.watch import ANY, ChangeReader, Event
 from replidict.calls.prefetch import Prefetcher
 from replidict.errors import HistoryLost
 from replidict.fsm import commands as cmd
+from replidict.fsm.queues import key_of
 from replidict.local_copy.leases import do_nothing
 from replidict.local_copy.proposals import Write
 from replidict.local_copy.waiting import Waiter
@@ -27,6 +28,11 @@ def prefetcher_of(
 ) -> Prefetcher:
     """Return a new `Prefetcher` for the queues of a whole dict."""
     return Prefetcher(d._core.copy, d._core.codec, d._core.timeout, ttl, room, wake, priority_of)
+
+
+def remove_jobs(d: ReplicatedDict[str, Any], prefix: str, numbers: Iterable[int]) -> int:
+    """Remove many jobs of a queue at once, and return how many of them existed."""
+    return d.delete_many(key_of(prefix, number) for number in numbers)
 
 
 def announce(d: ReplicatedDict[str, Any], key: str, value: Any, wait: bool) -> None:

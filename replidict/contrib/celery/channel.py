@@ -20,7 +20,7 @@ from kombu.utils import json
 
 from replidict import DictFull, DiskFull, JobCounts, ReplidictError
 from replidict.api.for_adapters.dicts import has_failed, has_token
-from replidict.api.for_adapters.messaging import prefetcher_of
+from replidict.api.for_adapters.messaging import prefetcher_of, remove_jobs
 from replidict.api.for_adapters.settings import BATCH_MAX, Prefetched, Prefetcher
 from replidict.contrib.celery.broadcasts import BroadcastListener, broadcast, is_pattern
 from replidict.contrib.celery.chunks import Payload, QueueChunks, chunks_of, may_be_split
@@ -148,7 +148,7 @@ class ReplidictChannel(virtual.Channel):
             for state in ("delayed", "waiting"):
                 after = 0
                 while jobs := d.queue(prefix).scan(state, after=after, limit=PAGE):
-                    removed += d.delete_many(f"{prefix}{job.number:016}" for job in jobs)
+                    removed += remove_jobs(d, prefix, [job.number for job in jobs])
                     chunk_ids = [_chunks_in(job.value) for job in jobs]
                     QueueChunks(self._cluster, d, queue).remove(filter(None, chunk_ids))
                     if len(jobs) < PAGE:
