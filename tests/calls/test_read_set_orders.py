@@ -617,8 +617,11 @@ def test_a_transaction_knows_which_writes_would_conflict(read, keys, prefixes):
     assert [*filter(reads.depends_on_prefix, ["", "a", "a/1", "b"])] == prefixes
 
 
-@pytest.mark.parametrize(("written", "changed"), [("b/1", ["b/1"]), ("a/2", []), (7, None), ("c/1", None)])
-def test_two_runs_differ_only_in_what_both_have_read(written, changed):
+@pytest.mark.parametrize(
+    ("written", "changed_keys", "has_range_changed"),
+    [("b/1", ["b/1"], False), ("a/2", [], True), (7, [], False), ("c/1", [], False)],
+)
+def test_two_runs_differ_only_in_what_both_have_read(written, changed_keys, has_range_changed):
     """A coroutine's function runs again after each answer of the node, and reads more each time."""
     node = Node()
     first = node.begin()
@@ -628,7 +631,8 @@ def test_two_runs_differ_only_in_what_both_have_read(written, changed):
     second = node.begin()
     for read in Get("b/1"), Page("a/"), Get(7), Page("c/"):
         read.through(second)
-    assert second.changed_since(first) == changed
+    assert second.keys_changed_since(first) == changed_keys
+    assert second.has_range_changed_since(first) == has_range_changed
 
 
 @pytest.mark.parametrize("character", "\ud7ff\ud800\udfff\ue000")
