@@ -803,6 +803,16 @@ def test_a_token_that_ends_before_the_copy_is_shown_stops_it(served, token, has_
         copy.step()
 
 
+def test_the_words_of_released_nodes_tell_that_rights_were_outdated(served, token):
+    """These nodes have no other way to tell a lost right from a revoked token, and released programs expect the same
+    words. So the message can't be reworded."""
+    copy = ConnectedProcess(served.listeners, "new", [served.leader.address], copy=("b/",), token_id=token).copy
+    served.until(lambda: copy.has_state, "it has its first update")
+    why = f"the token {copy.access.name!r} has lost some of its rights: connect again to use the others"
+    with pytest.raises(WireError, match="the token has changed"):
+        copy.on_message(msg.TokenEnded(why, b"", False))
+
+
 @every_way
 def test_a_copy_stops_when_its_token_loses_a_right(served, token, meanwhile):
     """Its keys never seem to have been deleted."""
