@@ -1,15 +1,18 @@
 """A restored or recovered node with `peers=` or `discover=` takes no write until a majority has voted once."""
 
 import asyncio
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 
 import pytest
 from starlette.testclient import TestClient
 
 from replidict import NotCommitted, ReplicatedDict
+from replidict.api.for_adapters.messaging import prefetcher_of
 from replidict.http import asgi
 from tests.support.clusters import QUICK, free_addresses, node_of, opener_for, wait_until
 from tests.support.command import run
+from tests.support.internals import copy_of
 from tests.support.restores import Machines
 from tests.support.wire import SECRET
 
@@ -180,3 +183,59 @@ def test_no_kind_of_program_can_write(machines):
             assert program.wait_ready()
             program[f"new/{number}"] = True
     machines.assert_one_cluster("old", "new/0", "new/1", "new/2", "new/3")
+
+
+async def ignore(job_or_lock):
+    pass
+
+
+async def until_it_has_asked(d):
+    await asyncio.to_thread(wait_until, lambda: copy_of(d).locks.open, "it has asked for a job or a lock")
+
+
+async def stop_a_worker(d):
+    with d.queue("mails/").worker(print):
+        await until_it_has_asked(d)
+
+
+async def stop_an_aio_worker(d):
+    async with d.aio.queue("mails/").worker(ignore):
+        await until_it_has_asked(d)
+
+
+async def cancel_a_worker_with_a_long_ttl(d):
+    work = asyncio.create_task(d.aio.queue("mails/", ttl=600).work(ignore))
+    await until_it_has_asked(d)
+    work.cancel()
+    with suppress(asyncio.CancelledError):
+        await work
+
+
+async def stop_the_consumer_of_celery(d):
+    with closing(prefetcher_of(d, ttl=10, room=lambda held: 1, wake=list, priority_of=int)) as prefetcher:
+        prefetcher.subscribe("mails/")
+        prefetcher.step()
+        await until_it_has_asked(d)
+
+
+async def stop_a_candidate(d):
+    candidate = d.run_as_leader("boss", print)
+    await until_it_has_asked(d)
+    candidate.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("machines", ["peers"], indirect=True)
+@pytest.mark.parametrize(
+    "start_and_stop",
+    [stop_a_worker, stop_an_aio_worker, cancel_a_worker_with_a_long_ttl, stop_the_consumer_of_celery, stop_a_candidate],
+)
+def test_a_program_that_waits_for_work_stops_at_once(machines, start_and_stop):
+    """The node leads, but the withdrawal of a request can't be applied. So nobody waits for it, as without a leader."""
+    machines.restore(0)
+    start_alone(machines).queue("mails/").put("welcome")
+    machines.stop(0)
+    with ThreadPoolExecutor() as thread, machines.start(0, timeout=3600) as d:
+        assert_waits(d)
+        thread.submit(asyncio.run, start_and_stop(d)).result(timeout=20)
+        assert d.queue("mails/").scan()[0].attempts == 0
