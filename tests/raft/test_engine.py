@@ -197,7 +197,7 @@ def test_who_has_a_leader_believes_no_stranger() -> None:
         foreign_members = MembersAre(1, 10**6, ["n9:7000"], [], {}, [])
         for engine in (leader.node.engine, follower.node.engine):
             before = engine.state.members
-            engine.on_non_member(foreign_members)
+            engine.on_non_member(foreign_members, msg.Lineage())
             assert engine.state.members == before
 
         # Without a leader, the follower believes the message, which does not list it as a member.
@@ -207,7 +207,7 @@ def test_who_has_a_leader_believes_no_stranger() -> None:
                 machine.crash()
         until(cluster, lambda: not follower_engine.elections.leader_is_alive(), "it has no leader")
         with pytest.raises(RemovedError):
-            follower_engine.on_non_member(foreign_members)
+            follower_engine.on_non_member(foreign_members, msg.Lineage())
 
 
 # -- a single engine --------------------------------------------------------------------------------------------------
@@ -897,7 +897,7 @@ def test_a_leader_takes_back_a_forgotten_member_that_calls(start: Start) -> None
     a = start(schema.Members(0, [A, B, C], [], IDS, autopilot=autopilot))
     a.lead()
     a.machine.level = LEVEL
-    a.engine.on_non_member(msgspec.structs.replace(members_are(), node_id="id f", voter_count=3))
+    a.engine.on_non_member(msgspec.structs.replace(members_are(), node_id="id f", voter_count=3), msg.Lineage())
     assert a.state.members.standbys == {"f:1"}
 
 

@@ -22,6 +22,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, override
 
+from replidict.messages.peer_messages import Lineage
 from replidict.local_copy.proposals import Write
 from replidict.messages.discovery_messages import NodeReport, Promises
 from replidict.options import Options
@@ -70,7 +71,7 @@ class EngineHost(MachineHost):
             for report in answers.values():
                 other = isinstance(report, NodeReport) and report.cluster_id and self.site.hosts.get(report.address)
                 if other and other.is_running and other.newcomer is None:
-                    node.call(partial(node.engine.on_non_member, other.machine.node.engine.members_are()))
+                    node.call(partial(node.engine.on_non_member, other.machine.node.engine.members_are(), Lineage()))
 
         if node.engine.state.leader is None and (listed := self.site.look_up(self)[0]):
             self.ask(Ask(listed), learn)

@@ -19,6 +19,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
+from replidict.messages.peer_messages import Lineage
 from replidict.local_copy.proposals import Write
 from replidict.messages.peer_messages import AddMember
 from replidict.options import Options
@@ -89,7 +90,7 @@ class Moves:
     def _learn(self, machine, node, node_id, address, members) -> None:
         if machine.node is node:
             if node.engine.state.leader is None:
-                node.call(partial(node.engine.on_non_member, members))
+                node.call(partial(node.engine.on_non_member, members, Lineage()))
             node.call(partial(node.engine.addresses.found, node_id, address))
 
     def _write(self, machine: Machine) -> Write:

@@ -206,7 +206,7 @@ class Node:
         self.engine.on_connected(peer.node)
 
     def meet_stranger(self, other: str, members_are: bytes) -> None:
-        self.engine.on_non_member(msg.decode(members_are))
+        self.engine.on_non_member(msg.decode(members_are), msg.Lineage())
 
     def cut(self, other: str) -> None:
         self.transport.close(other)
