@@ -307,7 +307,8 @@ def test_a_member_that_was_away_stops_nobody(tmp_path: Path, stack: ExitStack) -
     # The third member returns with its old directory.
     with pytest.raises(RemovedError), open_joining(tmp_path, removed, rejoined) as returned:
         returned.barrier(timeout=30)
-    copy_of(rejoined).engine.on_identity_conflict(removed, Lineage())  # what a release before 0.8.0 reports instead
+    # This is what a release before 0.8.0 reports instead.
+    copy_of(rejoined).engine.admission.on_identity_conflict(removed, Lineage())
     rejoined.set("key", "goes on", timeout=30)
 
 
@@ -537,7 +538,7 @@ def test_the_configuration_says_who_is_at_an_address(tmp_path: Path) -> None:
 
     def refusal_for(node: Dict, node_id: str) -> str | None:
         engine = copy_of(node).engine
-        return copy_of(node).call(lambda: engine.identity_refusal(address, node_id)).result(30)
+        return copy_of(node).call(lambda: engine.admission.identity_refusal(address, node_id)).result(30)
 
     with cluster(tmp_path) as nodes:
         (address,) = free_addresses(1)

@@ -254,7 +254,7 @@ class Rig:
         pytest.fail("the engine never comes to rest")
 
     def connect(self, name: str, process_id: str = "1", at: str | None = None) -> None:
-        self.engine.identify(name, msg.Process(f"id {name[0]}", process_id), at or name)
+        self.engine.admission.identify(name, msg.Process(f"id {name[0]}", process_id), at or name)
         self.engine.on_connected(Node(name))
 
     def receive(self, name: str, message: Message) -> None:
@@ -595,7 +595,7 @@ def test_events_about_a_node_that_is_no_member_are_ignored(a: Rig) -> None:
     """The transport may still report on a member that was just removed. That neither counts nor stops the node."""
     engine = a.engine
     a.network.sent.clear()
-    assert engine.process_refusal(D, msg.Process("id d")) is None
+    assert engine.admission.process_refusal(D, msg.Process("id d")) is None
     a.connect(D)
     engine.on_message(D, msg.AppendEntries(5, 0, 0, 0, []))
     engine.on_disconnected(Node(D))
@@ -676,13 +676,13 @@ def test_a_second_process_of_a_member_is_refused_and_reported(a: Rig) -> None:
     """While a member is connected, another process with its id is refused. The peers are told, and the connected
     process is asked whether it is alive. A node that is told that it is the duplicate stops."""
     rival = msg.Process("id b", "2")
-    code, _ = a.engine.process_refusal(B, rival)
+    code, _ = a.engine.admission.process_refusal(B, rival)
     a.run()
     assert code == "occupied"
     assert a.sent(C, msg.LinksAre)[-1].refused == {B: [rival]}
     assert a.sent(B, msg.MembersRequest)
     with pytest.raises(StorageError, match="is a copy"):
-        a.engine.on_duplicate(B, "another process is running")
+        a.engine.admission.on_duplicate(B, "another process is running")
 
 
 def test_a_member_is_closing_until_another_process_of_it_connects(a: Rig) -> None:
@@ -708,11 +708,11 @@ def test_a_member_that_moves_must_bring_what_it_has_acknowledged(start: Start) -
     a.engine.step()
     a.receive(C, msg.AppendEntries(2, 1, 1, 1, []))
     a.engine.on_disconnected(Node(B))
-    assert a.engine.old_copy_refusal("id b", "elsewhere:1", last_index=0)
-    assert a.engine.old_copy_refusal("id b", "elsewhere:1", last_index=1) is None
+    assert a.engine.admission.old_copy_refusal("id b", "elsewhere:1", last_index=0)
+    assert a.engine.admission.old_copy_refusal("id b", "elsewhere:1", last_index=1) is None
     a.receive(C, msg.LinksAre(2, C, {B: msg.Link(msg.Process("id b", "2"), [], "elsewhere:1")}, {}))
     assert a.engine.address_of(B) == "elsewhere:1"
-    assert a.engine.process_refusal(B, msg.Process("id b", "3"))
+    assert a.engine.admission.process_refusal(B, msg.Process("id b", "3"))
 
 
 def test_a_connection_does_not_pass_to_the_next_holder_of_a_name(start: Start) -> None:
@@ -726,14 +726,14 @@ def test_a_member_that_has_lost_its_disk_is_refused(start: Start) -> None:
     """A node with another id than the configured or first seen one is refused: it has forgotten its votes and entries.
     The refusal gives advice, unless the cluster replaces members by itself."""
     founder = start()
-    assert founder.engine.identity_refusal(B, "id new") is None  # nothing depends on its disk yet
+    assert founder.engine.admission.identity_refusal(B, "id new") is None  # nothing depends on its disk yet
     founder.follow()
-    assert founder.engine.identity_refusal(B, "id b") is None
-    refusal = founder.engine.identity_refusal(B, "id new")
+    assert founder.engine.admission.identity_refusal(B, "id b") is None
+    refusal = founder.engine.admission.identity_refusal(B, "id new")
     received = refusal.replace(B, "localhost:7403")[:300]  # the handshake cuts it off there
     for part in ("runs on another directory", "With peers=", "replidict remove localhost:7403", "join="):
         assert part in received
-    assert "another node than the expected" in start(DISCOVERED).engine.identity_refusal(B, "id new")
+    assert "another node than the expected" in start(DISCOVERED).engine.admission.identity_refusal(B, "id new")
 
 
 # -- members
@@ -845,17 +845,17 @@ def test_only_a_newer_list_of_the_same_cluster_shows_missed_changes(start: Start
     """A node at a member's address may have replaced it only if it has a newer list of members and the same origin. A
     node that has just joined has no origin to compare, but an empty founder believes nobody."""
     founder = start()
-    assert not founder.engine.has_missed_changes(lineage(b"ours"))
-    assert not founder.engine.has_missed_changes(lineage(b""))
+    assert not founder.engine.admission.has_missed_changes(lineage(b"ours"))
+    assert not founder.engine.admission.has_missed_changes(lineage(b""))
     set_origin(founder, b"ours")
-    assert founder.engine.has_missed_changes(lineage(b"ours"))
-    assert not founder.engine.has_missed_changes(lineage(b"ours", members_index=0))
-    assert not founder.engine.has_missed_changes(with_other_founder(founder, lineage(b"ours")))
+    assert founder.engine.admission.has_missed_changes(lineage(b"ours"))
+    assert not founder.engine.admission.has_missed_changes(lineage(b"ours", members_index=0))
+    assert not founder.engine.admission.has_missed_changes(with_other_founder(founder, lineage(b"ours")))
 
     newcomer = start(schema.Members(5, [B, C], [A]))
-    assert newcomer.engine.has_missed_changes(lineage(b"ours"))
+    assert newcomer.engine.admission.has_missed_changes(lineage(b"ours"))
     newcomer.follow("1")
-    assert not newcomer.engine.has_missed_changes(lineage(b"ours"))
+    assert not newcomer.engine.admission.has_missed_changes(lineage(b"ours"))
 
 
 def test_a_stranger_that_may_be_of_another_cluster_changes_no_members(a: Rig) -> None:
@@ -906,13 +906,13 @@ def test_a_peer_with_another_history_changes_no_members(a: Rig) -> None:
     theirs = with_other_founder(a, lineage(b""))
     a.receive(C, members_are(5, (B, C), roster={B: "id other"}))
     assert a.state.members.index == 0
-    assert "different histories" in a.engine.history_refusal(C, "id c", 1, theirs, is_last_check=True)
+    assert "different histories" in a.engine.admission.history_refusal(C, "id c", 1, theirs, is_last_check=True)
     assert a.engine.roster.other_histories() == [C]
 
 
 def test_a_founder_stands_aside_if_another_node_had_its_address(a: Rig) -> None:
     """A founder that may have lost its disk stores at once who has said so, so that a restart does not forget it."""
-    a.engine.on_identity_conflict(B, lineage(b"theirs"))
+    a.engine.admission.on_identity_conflict(B, lineage(b"theirs"))
     a.run()
     assert a.stored("pins").witnesses == [B]
 
@@ -921,8 +921,8 @@ def test_only_a_sole_founder_stops_as_a_second_cluster(start: Start, tmp_path: P
     """A node that has created a cluster alone stops for good if another node had its address. That does not hold for
     the last voter of a larger cluster, or with `discover`, where addresses pass from one node to another."""
     for members in schema.Members(5, [A], [B]), schema.Members(0, [A], [], autopilot=AutopilotState(3)):
-        start(members).engine.on_identity_conflict(B, lineage(b"theirs"))
+        start(members).engine.admission.on_identity_conflict(B, lineage(b"theirs"))
     assert not (tmp_path / DIVERGED).exists()
     with pytest.raises(StorageError, match="second cluster"):
-        start(schema.Members(0, [A], [])).engine.on_identity_conflict(B, lineage(b"theirs"))
+        start(schema.Members(0, [A], [])).engine.admission.on_identity_conflict(B, lineage(b"theirs"))
     assert (tmp_path / DIVERGED).exists()

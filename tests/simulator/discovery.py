@@ -22,9 +22,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, override
 
-from replidict.messages.peer_messages import Lineage
 from replidict.local_copy.proposals import Write
 from replidict.messages.discovery_messages import NodeReport, Promises
+from replidict.messages.peer_messages import Lineage
 from replidict.options import Options
 from replidict.raft.policy.founding import Ask
 from replidict.storage.directory import InitialState, without_cluster

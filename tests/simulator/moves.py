@@ -19,9 +19,8 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
-from replidict.messages.peer_messages import Lineage
 from replidict.local_copy.proposals import Write
-from replidict.messages.peer_messages import AddMember
+from replidict.messages.peer_messages import AddMember, Lineage
 from replidict.options import Options
 from replidict.storage.directory import InitialState
 from replidict.testing.simulator.loop import Violation

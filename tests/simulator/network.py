@@ -142,7 +142,7 @@ class SimulatedTransport(base.SimulatedTransport):
         node = self.wanted.get(connection.peers.get(self.address, ""))
         if kind == "identity":
             hello = self._hello_of_peer(connection)
-            self.engine.on_identity_conflict(hello.address, hello.lineage)
+            self.engine.admission.on_identity_conflict(hello.address, hello.lineage)
         elif connection in self._non_member_connections:
             self._parted(connection, kind, data)
         elif kind != "farewell" or node is None:

@@ -114,6 +114,7 @@ class Host:
         self.partial: list[str] = []  # the sender, each time that a part of a message has arrived
         self.duplicate_for: list[str] = []  # nodes that say that another process runs as this one
         self.after_message: Callable[[Node, Message], None] = lambda node, message: None
+        self.admission = self
         self.identity_refusal = admit
         self.members_are = farewell
         self.release_refusal = lambda address, release: None

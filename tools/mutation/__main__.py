@@ -35,7 +35,7 @@ from tools.mutation.trials import ExitAtFailure, Reach, Result, attempt, best_fi
 SCOPE = [
     "raft/replication.py", "raft/elections.py", "raft/read_index.py", "raft/outbox.py", "raft/install_snapshot.py",
     "raft/follower.py", "raft/forwarding.py", "raft/keep_alive.py", "raft/leader_death.py", "raft/superseded.py",
-    "raft/replicated_log.py", "raft/leadership_transfer.py",
+    "raft/replicated_log.py", "raft/leadership_transfer.py", "raft/peer_admission.py",
     "raft/reconfiguration.py", "raft/configurations.py", "raft/state.py", "raft/peer.py", "raft/engine.py",
     "storage/store.py", "storage/log.py", "storage/member_record.py", "local_copy/proposals.py", "local_copy/reads.py",
     "fsm/locks.py", "fsm/leases.py", "fsm/clock.py", "fsm/coordination.py", "fsm/queues.py", "fsm/queue_operations.py",

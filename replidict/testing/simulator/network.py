@@ -509,7 +509,7 @@ class SimulatedTransport(Transport):
         elif kind in ("lost", "closed") and is_open:
             self._lose(connection, node, kind)
         elif kind == "duplicate":
-            self.engine.on_duplicate(node.id, data.decode())
+            self.engine.admission.on_duplicate(node.id, data.decode())
         elif kind == "refused" and open_connection is None and self._closed.get(node.id) is connection:
             self.engine.peer_refused(node.id)
 
@@ -543,5 +543,5 @@ class SimulatedTransport(Transport):
             self._onNodeDisconnected(node)
         self._open_connections[node.id] = connection
         hello = self._hello_of_peer(connection)
-        self.engine.identify(node.id, hello.process, hello.address)
+        self.engine.admission.identify(node.id, hello.process, hello.address)
         self._onNodeConnected(node)

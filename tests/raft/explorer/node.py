@@ -202,7 +202,7 @@ class Node:
     def connect(self, other: str, node_id: str) -> None:
         peer = self.engine.peers[address(other)]
         self.transport.connected.add(other)
-        self.engine.identify(peer.address, msg.Process(node_id), peer.address)
+        self.engine.admission.identify(peer.address, msg.Process(node_id), peer.address)
         self.engine.on_connected(peer.node)
 
     def meet_stranger(self, other: str, members_are: bytes) -> None:

@@ -4,7 +4,7 @@ from replidict.messages.peer_messages import RequestVote
 from replidict.raft.addresses import Addresses
 from replidict.raft.configurations import Configurations
 from replidict.raft.elections import Elections
-from replidict.raft.engine import Engine
+from replidict.raft.peer_admission import PeerAdmission
 from replidict.raft.replication import Replication
 from replidict.raft.state import QuorumRounds
 from tests.simulator.mutants.mutant import Replacements, mutant
@@ -87,9 +87,9 @@ def connections_by_address() -> Replacements:
         refuse(self, address, node_id)
 
     original = Addresses.name_of
-    refuse = Engine.identity_refusal
+    refuse = PeerAdmission.identity_refusal
     yield Addresses, "name_of", name_of
-    yield Engine, "identity_refusal", identity_refusal
+    yield PeerAdmission, "identity_refusal", identity_refusal
 
 
 def a_name_is_kept() -> Replacements:

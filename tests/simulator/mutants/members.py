@@ -7,6 +7,7 @@ from replidict.messages.peer_messages import AddMember, RemoveMember, Verdict
 from replidict.raft import engine, reconfiguration, replication, state
 from replidict.raft import state as raft_state
 from replidict.raft.configurations import Configurations, MemberSet
+from replidict.raft.peer_admission import PeerAdmission
 from replidict.storage import schema, store
 from tests.simulator.mutants.mutant import Replacements, mutant
 from tests.simulator.network import SimulatedTransport
@@ -174,10 +175,10 @@ def stand_until_it_is_committed() -> Replacements:
 def only_the_disk_that_is_known() -> Replacements:
     """A new disk at an old address counts as the old one, although votes and entries are missing from it."""
 
-    def admit(self: engine.Engine, address: str, node_id: str) -> str | None:
+    def admit(self: PeerAdmission, address: str, node_id: str) -> str | None:
         return None
 
-    yield engine.Engine, "identity_refusal", admit
+    yield PeerAdmission, "identity_refusal", admit
 
 
 @mutant("thesis 4.2.3", scenario=member_scenarios.all_it_knew_are_gone)

@@ -8,8 +8,8 @@ from msgspec import structs
 from replidict.node.cluster import discovery, peer_lists
 from replidict.raft.callbacks import Callbacks
 from replidict.raft.configurations import MemberSet
-from replidict.raft.engine import Engine
 from replidict.raft.links import Links
+from replidict.raft.peer_admission import PeerAdmission
 from replidict.raft.policy import founding
 from replidict.raft.policy.founding import Newcomer
 from replidict.raft.reconfiguration import Reconfiguration
@@ -123,4 +123,4 @@ def a_displaced_node_does_not_stand() -> Replacements:
 @mutant("reconfiguration 7", scenario=scenarios.a_displaced_directory_completes_no_majority)
 def a_displaced_node_is_refused() -> Replacements:
     """The members count a directory that returns as its successor, and elect a leader without the latest writes."""
-    yield Engine, "identity_refusal", lambda self, address, node_id: None
+    yield PeerAdmission, "identity_refusal", lambda self, address, node_id: None

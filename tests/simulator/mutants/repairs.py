@@ -8,8 +8,8 @@ from replidict.node.raft_node import RaftNode
 from replidict.node.repair import steps
 from replidict.node.repair.leader import RepairCoordinator
 from replidict.raft import divergence, install_snapshot
-from replidict.raft.engine import Engine
 from replidict.raft.links import Links
+from replidict.raft.peer_admission import PeerAdmission
 from replidict.raft.roster import Roster
 from tests.simulator.mutants.mutant import Replacements, mutant
 from tests.simulator.scenarios import repairs as scenarios
@@ -160,12 +160,16 @@ def stay_stopped_after_a_conflict() -> Replacements:
 @mutant("thesis 4.1", scenario=scenarios.wiped_founders_are_no_successors)
 def hear_successors_only_within_the_origin() -> Replacements:
     """The last copy of the data takes two wiped founders for repaired members, and follows their second cluster."""
+
+    def has_missed_changes(self, theirs):
+        return theirs.members_index > self._roster.lineage().members_index
+
     yield Roster, "is_foreign", lambda *_: False  # as between releases without rosters
-    yield Engine, "has_missed_changes", lambda self, theirs: theirs.members_index > self.lineage().members_index
-    yield Engine, "may_be_foreign", lambda *_: False
+    yield PeerAdmission, "has_missed_changes", has_missed_changes
+    yield PeerAdmission, "may_be_foreign", lambda *_: False
 
 
 @mutant("thesis 4.1", scenario=scenarios.a_newcomer_does_not_vouch_for_wiped_founders)
 def hear_non_members_only_within_the_origin() -> Replacements:
     """The last copy of the data adopts the members of a second cluster from a node that has joined that one."""
-    yield Engine, "may_be_foreign", lambda *_: False
+    yield PeerAdmission, "may_be_foreign", lambda *_: False
