@@ -7,7 +7,6 @@ to date. They need not if that run was closed, and has recorded what they saw.
 """
 
 from dataclasses import dataclass
-from math import inf
 
 from replidict.fsm import commands as cmd
 from replidict.local_copy.dict_copy import DictCopy
@@ -33,20 +32,26 @@ class Recovery:
     _limit_keeper: LimitKeeper
 
     def __post_init__(self) -> None:
-        self.may_have_shown = inf
-        """The last entry whose effect the readers of earlier runs may have seen."""
+        # The last entry whose effect the readers of earlier runs may have seen. None until `run` has found that out.
+        self._may_have_shown: int | None = None
+
+    def has_applied_what_was_shown(self) -> bool:
+        """Whether the log is known to be applied as far as the readers of earlier runs may have seen it."""
+        return self._may_have_shown is not None and self._engine.state.last_applied >= self._may_have_shown
 
     def run(self) -> None:
         """Bring the state up to date with the log. The copy must be withheld from readers meanwhile."""
         state = self._engine.state
-        self.may_have_shown = self._last_unapplied_write()  # the last entry that readers may have seen, or 0
+        last_write = self._last_unapplied_write()
         # An only voter applies its whole log at once, and must not touch the record before it has counted its downtime.
-        if self.may_have_shown and not state.is_only_voter and self._last_run.take_record_of_close():
-            self.may_have_shown = state.last_applied
+        if last_write is None or (not state.is_only_voter and self._last_run.take_record_of_close()):
+            self._may_have_shown = state.last_applied
+        else:
+            self._may_have_shown = last_write
         while state.last_applied < state.commit_index:
             self._engine.apply()
         self._skip_lost_revisions()
-        self._count_downtime_of_reboot()
+        self._count_downtime_of_reboot(had_unapplied_writes=last_write is not None)
         self._last_run.thaw()
         self._end_leases_of_last_run()
         self._catch_up_if_only_voter()
@@ -60,7 +65,7 @@ class Recovery:
         if has_skipped:
             self._copy.history.reset()  # watchers may have seen those writes
 
-    def _count_downtime_of_reboot(self) -> None:
+    def _count_downtime_of_reboot(self, *, had_unapplied_writes: bool) -> None:
         """If this node is the only voter, advance the cluster's clock by the time for which its machine was down.
 
         `last-run` may get the new time only once the log has it. Otherwise, after a crash, an ordinary `Tick` would
@@ -68,7 +73,7 @@ class Recovery:
         """
         engine = self._engine
         may_count = engine.state.is_only_voter and engine.store.file.format.level >= cmd.RESUME_LEVEL
-        may_have_deadlines = self._copy.machine.coordination.clock.deadlines or self.may_have_shown
+        may_have_deadlines = self._copy.machine.coordination.clock.deadlines or had_unapplied_writes
         if not (self._last_run.may_follow_reboot and may_count and may_have_deadlines):
             return
         self._cluster_clock.resume_at = self._copy.wall_clock()
@@ -81,13 +86,13 @@ class Recovery:
         self._last_run.note_leases(self._copy.leases.ids)
         self._copy.leases.end_leases_of(self._last_run.dead_leases)
 
-    def _last_unapplied_write(self) -> int:
-        """Return the index of the last entry that will change the state when it is applied, or 0 if there is none."""
+    def _last_unapplied_write(self) -> int | None:
+        """Return the index of the last entry that will change the state when it is applied, or None."""
         unapplied = self._engine.log.entries_from(self._engine.state.last_applied + 1, ANY_SIZE)
         for entry in reversed(unapplied):
             if cmd.changes_state(entry.command):
                 return entry.index
-        return 0
+        return None
 
     def _catch_up_if_only_voter(self) -> None:
         """A node that needs no other vote can commit at once. So before the first call, it applies its whole log, ends

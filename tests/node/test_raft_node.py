@@ -32,7 +32,7 @@ def test_readers_may_have_seen_the_last_write_in_the_log(node):
     last = with_applied(node, 1, node._recovery._last_unapplied_write)
     assert last > 1
     assert with_applied(node, last - 1, node._recovery._last_unapplied_write) == last
-    assert with_applied(node, last, node._recovery._last_unapplied_write) == 0
+    assert with_applied(node, last, node._recovery._last_unapplied_write) is None
 
 
 def test_a_full_copy_gets_only_applied_entries(node):
