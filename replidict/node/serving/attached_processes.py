@@ -27,6 +27,7 @@ from msgspec.structs import replace as replace_in
 
 from replidict.errors import ClosedError, ReplidictError
 from replidict.fsm import commands as cmd
+from replidict.local_copy.leases import do_nothing
 from replidict.messages import copy_messages as msg
 from replidict.node.admin import ClusterAdmin
 from replidict.node.backups import Backups
@@ -40,7 +41,7 @@ from replidict.options import NO_NETWORK
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import user_id
 from replidict.runtime.poller import POLL_EVENT_TYPE
-from replidict.runtime.threads import Latch
+from replidict.runtime.threads import Latch, clock
 from replidict.status import Status
 from replidict.storage.backup import make_backup
 from replidict.storage.lost_files import FilesMovedError
@@ -411,21 +412,22 @@ class AttachedProcesses(CopyFeed[_Process]):
     def await_ended_leases(self, seconds: float) -> None:
         """Wait at most `seconds` until the leases of all disconnected processes have ended. Any thread except
         the node's may call this."""
-        done = Latch()
-
-        def end_leases() -> None:
-            self._handle_disconnects()
-            if self._node.proposals.busy:
-                # This empty command is applied after those that end the leases.
-                self._node.leases.end([], done.set)
-            else:
-                done.set()
-
+        deadline = clock() + seconds
+        leases_ended = Latch()
         with suppress(ReplidictError):  # raised if the node has stopped
-            # Run `end_leases` one step later than usual. Before that step, the node reads from all connections, so it
-            # notices which processes have disconnected.
-            self._node.call(lambda: self._node.call(end_leases))
-            done.wait(seconds)
+            # Between two steps, the node reads from all connections, and notices which processes have disconnected.
+            next_step = self._node.call(do_nothing)
+            next_step.wait(seconds)
+            self._node.call(partial(self._end_leases_of_disconnected, leases_ended))
+            leases_ended.wait(deadline - clock())
+
+    def _end_leases_of_disconnected(self, leases_ended: Latch) -> None:
+        """End the leases of all disconnected processes, and set the latch once that is applied."""
+        self._handle_disconnects()
+        if self._node.proposals.busy:
+            self._node.leases.end([], leases_ended.set)  # this empty command is applied after those that end the leases
+        else:
+            leases_ended.set()
 
     @override
     def close(self, failure: ReplidictError) -> None:
