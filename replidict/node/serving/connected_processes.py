@@ -16,9 +16,9 @@ Rules:
 
 import sys
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from functools import partial
-from typing import Protocol, override
+from typing import override
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -40,7 +40,8 @@ from replidict.runtime.long_work import keep_alive
 from replidict.runtime.operating_system import descriptor_limit
 from replidict.status import without_digest
 from replidict.text import printable
-from replidict.transport.framing import FrameConnection, WireError
+from replidict.transport.framing import WireError
+from replidict.transport.process_connections import ProcessConnection
 from replidict.version import LEVEL, OLDEST, Release
 
 logger = Logger(__name__)
@@ -59,25 +60,11 @@ FAREWELL = 2.0
 """How long the connection of a process whose token has ended stays open, so that it can read why, in seconds."""
 
 
-class IncomingConnection(FrameConnection, Protocol):
-    """The connection of a process that has authenticated."""
-
-    remote: str
-    old_secret: bool
-
-    @property
-    def token_id(self) -> str | None:
-        """The id of the access token that the process has proved, if any."""
-
-    def listen(self, on_message: Callable[[bytearray], None], on_activity: Callable[[], None]) -> None:
-        """Set the callbacks, which are the same as those of a `UnixConnection`."""
-
-
 class _RemoteProcess(Subscriber):
-    connection: IncomingConnection
+    connection: ProcessConnection
     sends_pings = True
 
-    def __init__(self, connection: IncomingConnection) -> None:
+    def __init__(self, connection: ProcessConnection) -> None:
         super().__init__()
         self.connection = connection
         self.old_secret = connection.old_secret
@@ -107,7 +94,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         self._token_status: bytes | None = None  # `_status`, as processes with a token get it
         self._bytes_from_tokens = 0  # how much processes with a token have sent since the last step
 
-    def add(self, connection: IncomingConnection) -> None:
+    def add(self, connection: ProcessConnection) -> None:
         """Serve a process that has authenticated, unless its token was revoked meanwhile, or there are too many."""
         token = self._node.machine.coordination.tokens.by_id.get(connection.token_id or "")
         was_revoked = connection.token_id is not None and token is None  # since the handshake
