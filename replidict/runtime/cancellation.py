@@ -26,11 +26,8 @@ class Cancellation:
 
     def run[Returned](self, function: Callable[[], Returned]) -> Returned:
         """Call a function in this thread. It may raise `Cancelled` once `request` has been called."""
-        token = _current.set(self)
-        try:
+        with _current.set(self):
             return function()
-        finally:
-            _current.reset(token)
 
     def request(self) -> None:
         """End the call at its next wait, or at once if it is waiting for a socket."""
