@@ -144,9 +144,6 @@ class Clients:
         assert self._listener is not None  # or the request would not have been accepted
         self._listener.on_over(number, request)
 
-    def __len__(self) -> int:
-        return len(self._clients)
-
     def add(self, connection: SocketConnection, now: float) -> None:
         """Add an authenticated client. If there is no room, disconnect an idle client, or else refuse this one."""
         token_id = connection.session.token_id

@@ -84,7 +84,7 @@ def test_a_client_asks(net: Net, caplog: pytest.LogCaptureFixture) -> None:
         # The engine has received no message, and only the event for its peer's connection.
         assert hosts[0].heard == [] and len(hosts[0].events) == 1
         assert_all_exchange_messages(net, hosts)
-    net.run(lambda: len(hosts[0].wire.clients) == 0)
+    net.run(lambda: len(hosts[0].wire.clients._clients) == 0)
     assert answer(hosts[0], asked[0][0], msg.DoneAnswer(1)) == "gone"
     assert warnings(caplog) == []
 
@@ -105,7 +105,7 @@ def test_a_client_that_waits_is_pinged_and_one_that_rests_is_dropped(net: Net) -
         answer(hosts[0], asked[0][0], msg.DoneAnswer(1))
         net.run(lambda: client.read())
         # `net.run` returns the seconds that have passed.
-        assert 58 < net.run(lambda: len(hosts[0].wire.clients) == 0, seconds=70) < 62
+        assert 58 < net.run(lambda: len(hosts[0].wire.clients._clients) == 0, seconds=70) < 62
         net.run(lambda: client.read() and client.gone)
         assert_all_exchange_messages(net, hosts)
 
@@ -144,7 +144,7 @@ def test_a_client_that_asks_too_much_is_sent_away(net: Net, what: str) -> None:
         message = client.heard[-1]
         assert isinstance(message, msg.FailedAnswer) and (message.id, message.error) == (0, "ReplidictError")
         assert len(asked) == {"no handler": 0, "too large": REQUESTS_MAX - 1}.get(what, REQUESTS_MAX)
-        assert hosts[0].wire.clients._bytes.total == 0 == len(hosts[0].wire.clients)
+        assert hosts[0].wire.clients._bytes.total == 0 == len(hosts[0].wire.clients._clients)
 
         # The next client is served.
         hosts[0].wire.clients.serve_with(handler)
@@ -165,7 +165,7 @@ def test_more_clients_than_there_may_be(net: Net, caplog: pytest.LogCaptureFixtu
         net.run(lambda: asked)
         for _ in range(2 * CLIENTS_MAX):
             RawClient(net, stranger, hosts[0])
-            assert len(hosts[0].wire.clients) <= CLIENTS_MAX
+            assert len(hosts[0].wire.clients._clients) <= CLIENTS_MAX
         assert answer(hosts[0], asked[0][0], msg.DoneAnswer(1)) == "sent"
         net.run(lambda: msg.DoneAnswer(1) in waiting.read())
         assert_all_exchange_messages(net, hosts)
@@ -208,7 +208,7 @@ def test_a_client_that_never_reads(net: Net, caplog: pytest.LogCaptureFixture) -
         assert answer(hosts[0], asked[0][0], msg.DoneAnswer(1)) == "sent", "the end holds nobody up"
 
         # The node disconnects the client within 11 seconds.
-        net.run(lambda: len(hosts[0].wire.clients) == 0, seconds=11.0)
+        net.run(lambda: len(hosts[0].wire.clients._clients) == 0, seconds=11.0)
         assert answer(hosts[0], asked[0][0], msg.DoneAnswer(1)) == "gone"
         assert "does not read its answers" in caplog.text
         assert_all_exchange_messages(net, hosts)
@@ -278,7 +278,7 @@ def test_incomplete_requests_have_a_bound(net: Net, monkeypatch: pytest.MonkeyPa
         push(net, hosts[0], whole, LARGE_REQUEST)
         net.run(lambda: isinstance(asked[-1][1], msg.SetRequest))
         assert bytes_buffered(hosts[0]) <= len(begun), "nothing is kept of a request that was heard"
-        assert len(hosts[0].wire.clients) == 3, "a client that has sent little stays connected"
+        assert len(hosts[0].wire.clients._clients) == 3, "a client that has sent little stays connected"
         assert_all_exchange_messages(net, hosts)
 
 
@@ -310,12 +310,12 @@ def test_a_client_that_stops_half_way_is_dropped(net: Net, caplog: pytest.LogCap
         for place in range(10):
             slow.sock.send(message[10 * place :][:10])
             net.pass_time(8)
-            assert len(hosts[0].wire.clients) == (2 if place == 0 else 1)
+            assert len(hosts[0].wire.clients._clients) == (2 if place == 0 else 1)
         assert "stopped in the middle of a request" in caplog.text
         net.run(lambda: stuck.read() or stuck.gone)
 
         # The slow client has now stopped too, and is disconnected as well.
-        net.run(lambda: len(hosts[0].wire.clients) == 0, seconds=4.0)
+        net.run(lambda: len(hosts[0].wire.clients._clients) == 0, seconds=4.0)
         assert asked == []
 
 
@@ -344,7 +344,7 @@ def test_answers_that_nobody_takes_have_a_bound(net: Net, monkeypatch: pytest.Mo
                 net.round()
 
         # Some of them were disconnected. The client that reads still gets its answer.
-        assert 1 <= len(hosts[0].wire.clients) < 6
+        assert 1 <= len(hosts[0].wire.clients._clients) < 6
         reader.request(1)
         net.run(lambda: asked)
         assert answer(hosts[0], asked[0][0], msg.ValueAnswer(1, bytes(LARGE), 1)) == "sent"
@@ -376,5 +376,5 @@ def test_a_request_that_is_over(net: Net) -> None:
         assert over == []
 
     # The client has disconnected, which ends its other two requests.
-    net.run(lambda: len(hosts[0].wire.clients) == 0)
+    net.run(lambda: len(hosts[0].wire.clients._clients) == 0)
     assert sorted(over) == [2, 3]

@@ -92,7 +92,7 @@ def test_a_watch_shows_only_what_may_be_read_and_ends_with_its_token(both, monke
         node["app/key"] = "later"
         with pytest.raises(AccessDenied, match="'app' was revoked"):
             assert not next(each for each in answers if each.events)
-        wait_until(lambda: not len(wire_of(node).clients), "both clients are disconnected")
+        wait_until(lambda: not len(wire_of(node).clients._clients), "both clients are disconnected")
         with pytest.raises(AccessDenied, match="'app' was revoked"):
             idle.request(msg.SetRequest, KEY, KEY)
 
