@@ -17,7 +17,7 @@ from replidict.transport.handshake import NodeIdentity, SessionState, WireSessio
 from replidict.transport.host_lookup import Target, look_up, numeric, reason
 from replidict.transport.sockets import SocketConnection, dial
 from replidict.transport.traffic import Traffic
-from replidict.transport.unix import FULL_BYTES
+from replidict.transport.unix import FULL_BYTES, ignore
 
 PROCESS_SILENCE = 30.0
 """A node disconnects a process from which it has received nothing for this many seconds."""
@@ -127,7 +127,7 @@ class TcpDialer:
 
     def __init__(self, poller: Poller, security: Security) -> None:
         self._security = security
-        self._traffic = Traffic(poller, clock, handshake_timeout=0.0, on_event=_ignore, on_data=_ignore, ended=_ignore)
+        self._traffic = Traffic(poller, clock, handshake_timeout=0.0, on_event=ignore, on_data=ignore, ended=ignore)
         self._lookups: dict[str, CallInThread[list[Target]]] = {}
 
     def resolve(self, address: str) -> list[Target] | None:
@@ -161,7 +161,3 @@ class TcpDialer:
         """Close the sockets of connections that have failed or were closed."""
         for _ in self._traffic.close_failed():
             pass
-
-
-def _ignore(*_: object) -> None:
-    """Do nothing."""

@@ -295,10 +295,10 @@ class UnixConnection:
         if self._fd >= 0:
             # Replace the callback before unsubscribing: PySyncObj's poller keeps a reference to the last callback, and
             # would thus keep this object and its queue in memory.
-            self._poller.subscribe(self._fd, _ignore, POLL_EVENT_TYPE.ERROR)
+            self._poller.subscribe(self._fd, ignore, POLL_EVENT_TYPE.ERROR)
             self._poller.unsubscribe(self._fd)
             self._fd = -1
-        self._on_message = _ignore
+        self._on_message = ignore
         return self.sock
 
     def close(self) -> None:
@@ -306,5 +306,5 @@ class UnixConnection:
         self.detach().close()
 
 
-def _ignore(*_: object) -> None:
+def ignore(*_: object) -> None:
     """Do nothing."""

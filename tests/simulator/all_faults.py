@@ -10,8 +10,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, override
 
+from replidict.local_copy.proposals import do_nothing
 from replidict.storage import snapshot
-from replidict.testing.simulator.machine import SimulatedNode, nothing
+from replidict.testing.simulator.machine import SimulatedNode
 from replidict.testing.simulator.simulate import Nemesis
 from tests.simulator.clones import ShortLivedClone
 from tests.simulator.disk import POINTS, Fault, disk_of
@@ -81,8 +82,8 @@ class AllFaults(Nemesis):
         for machine in self._cluster.machines.values():
             disk_of(machine).full = False
             disk_of(machine).fault = None
-            machine.before_job = nothing
-            machine.before_step = nothing
+            machine.before_job = do_nothing
+            machine.before_step = do_nothing
         for clone in self._cluster.clones:
             clone.crash()
         super().stop()
@@ -185,7 +186,7 @@ class AllFaults(Nemesis):
     def _back_up(self) -> bool:
         machine = self._machine()
         back_up(machine, crashes=self._rng.random() < 0.5)
-        self._later(partial(setattr, machine, "before_step", nothing))
+        self._later(partial(setattr, machine, "before_step", do_nothing))
         return True
 
     def _damage(self) -> bool:
@@ -251,7 +252,7 @@ def damage_next_snapshot(machine: Machine) -> None:
     def before_job(function: Callable[..., Any], *arguments: Any) -> None:
         if function is not snapshot.load:
             return
-        machine.before_job = nothing
+        machine.before_job = do_nothing
         path: Path = arguments[0]
         data = bytearray(path.read_bytes())
         used = [position for position, byte in enumerate(data) if byte]  # most bytes of a small file are zero

@@ -33,6 +33,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import override
 
 from replidict.fsm.outcomes import Outcome
+from replidict.local_copy.proposals import do_nothing
 from replidict.messages.peer_messages import (
     AppendEntries,
     AppendReply,
@@ -45,7 +46,6 @@ from replidict.messages.peer_messages import (
 )
 from replidict.storage import schema
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import nothing
 from tests.simulator.checks.autopilot import AutopilotChecks
 from tests.simulator.checks.coordination import CoordinationChecks
 from tests.simulator.checks.elections import ElectionChecks
@@ -90,7 +90,7 @@ class Checker(Observer):
         self.autopilot = AutopilotChecks(cluster)
         self._views: dict[str, _View] = {}
         self.snapshots_installed = 0
-        self.before_apply: Callable[[Machine, int], object] = nothing
+        self.before_apply: Callable[[Machine, int], object] = do_nothing
 
     @override
     def cluster_created(self, identities: Mapping[str, str]) -> None:

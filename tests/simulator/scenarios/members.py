@@ -3,6 +3,7 @@
 import random
 from functools import partial
 
+from replidict.local_copy.proposals import do_nothing
 from replidict.local_copy.reads import Read
 from replidict.messages.peer_messages import (
     AddMember,
@@ -14,7 +15,6 @@ from replidict.messages.peer_messages import (
     Verdict,
 )
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import nothing
 from tests.simulator.all_faults import back_up
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.machines import Machine
@@ -200,7 +200,7 @@ def a_backup_beside_a_change(cluster: Cluster) -> None:
     )
     request_change(first, RemoveMember(goes.address))
     until(cluster, lambda: stays.node is None, "it crashes")
-    stays.before_step = nothing
+    stays.before_step = do_nothing
     stays.start()
     assert stays.node is not None  # it has not heard from any other node yet
     if goes.address in stays.node.engine.state.members.all:
