@@ -91,6 +91,16 @@ def test_python_blocks_are_found() -> None:
     assert sum(block.output is not None for block in python_blocks((ROOT / "docs" / "tutorial.md").read_text())) >= 8
 
 
+def test_the_first_program_of_the_readme_runs_as_it_is(tmp_path: Path) -> None:
+    """The README's first program needs no other process, and prints what the page shows, also in a second run.
+    Only its ports are replaced, so that tests can run in parallel.
+    """
+    first = python_blocks(README)[0]
+    assert re.findall(r"^```(\w+)", README, re.MULTILINE)[:2] == ["sh", "python"]
+    for _ in range(2):
+        assert subprocess.check_output([sys.executable, "-c", first.source], cwd=tmp_path, text=True) == first.output
+
+
 def test_the_blocks_of_the_readme_work_in_order_in_one_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The README's cluster example works: each of its three processes prints what all have written, and one that is
     killed catches up after a restart. The README's other examples then run in the same folder.
@@ -99,7 +109,7 @@ def test_the_blocks_of_the_readme_work_in_order_in_one_folder(tmp_path: Path, mo
     readme = README
     for address, free in zip(set(re.findall(r"localhost:\d+", README)), free_addresses(3), strict=True):
         readme = readme.replace(address, free)
-    opening, program, *_ = programs(readme)
+    program = programs(readme)[0]
     Path("node.py").write_text(program)
     numbers = re.findall(r"^python node\.py (\d)$", README, re.MULTILINE)
 
@@ -136,11 +146,12 @@ def test_the_blocks_of_the_readme_work_in_order_in_one_folder(tmp_path: Path, mo
         wait_until(lambda: has_all(0), "the first has printed again")
         assert dicts_of(0)[0][1] != last_seen
 
-        # The opening example takes the place of node 0, which has lost its disk.
+        # Node 0 also catches up after it has lost its disk.
         restarted.kill()
         restarted.wait()
         shutil.rmtree("data0")
-        assert subprocess.check_output([sys.executable, "-c", opening], text=True) == "red\nred\n"
+        start("0")
+        wait_until(lambda: has_all(0), "the first has the dict again")
     run_examples(README, "README.md")
 
 
@@ -159,9 +170,9 @@ def test_the_program_with_a_schedule_runs_its_jobs_until_sigterm(tmp_path: Path)
 
 
 def test_the_first_screen_of_the_readme_has_what_people_come_for() -> None:
-    """The README's first 70 lines have the commands to install, run, measure and test, and a replicated program."""
-    first_screen = "\n".join(README.splitlines()[:70])
-    wanted = ["pip install", "make demo", "make bench", "make test", "peers=", "linearizable=True", "python node.py 2"]
+    """The README's first 45 lines have the commands to install, run, measure and test, and a replicated program."""
+    first_screen = "\n".join(README.splitlines()[:45])
+    wanted = ["pip install", "make demo", "make bench", "make test", "peers=", "linearizable=True"]
     assert [each for each in wanted if each not in first_screen] == []
 
 
