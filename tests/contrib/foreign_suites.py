@@ -2,6 +2,16 @@
 releases, but not in their wheels.
 
 `python -m tests.contrib.foreign_suites` downloads them (`make foreign-suites`), and the older series of Patroni.
+
+These are the results:
+
+    Django       All 54 pass with pickle, and 47 without.
+    APScheduler  All 48 pass with pickle, and 46 without.
+    Celery 5.7   Its tests of tasks, canvas and inspect pass as with Redis, except three that look into Redis.
+    kombu        All that it runs with Redis pass.
+    cachelib     All 26 pass.
+    limits       All 61 pass.
+    tooz         81 of 83 pass. Two are for other drivers.
 """
 
 import json
