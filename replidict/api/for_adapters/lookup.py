@@ -51,11 +51,16 @@ class Lookup:
 
     def keys(self, keys: Sequence[str]) -> Found:
         """Return those of the keys that exist. From a copy, they are read in the given order."""
+        return self.d._core.run(self._find, keys)[1]
+
+    def keys_with_revision(self, keys: Sequence[str]) -> tuple[int, Found]:
+        """Like `keys`, but also return a revision that the dict had reached when the first key was read. A watch after
+        it misses no change. If the lookup is linearizable, it repeats no write that had completed before this call."""
         return self.d._core.run(self._find, keys)
 
     async def akeys(self, keys: Sequence[str]) -> Found:
         """`keys` for a coroutine."""
-        return await self.d.aio._driver.run(self._find, keys)
+        return (await self.d.aio._driver.run(self._find, keys))[1]
 
     def under(self, prefix: str) -> Found:
         """Return the keys with a prefix, in insertion order. Their values are not available."""
@@ -91,17 +96,19 @@ class Lookup:
         keys = yield from self._list(waiter, prefix)
         return [key for key in keys if access is None or access.allows(Touch("key", to_full_key(key)))]
 
-    def _find(self, waiter: Waiter, keys: Sequence[str]) -> Steps[Found]:
-        """Read these keys from this process's copy if that covers all of them, or else from the node."""
+    def _find(self, waiter: Waiter, keys: Sequence[str]) -> Steps[tuple[int, Found]]:
+        """The steps of `keys_with_revision`. They read this process's copy if that covers all keys, or else ask."""
         core = self.d._core
         keyspace = core.keyspace
-        yield from waiter.until_readable(core.seconds(self.timeout))  # only then is it known what a token may read
+        if not core.copy.is_readable:  # it is not known yet what a token may read
+            yield from waiter.before_read(core.seconds(self.timeout), self.linearizable)
         if not all(core.copy.copies(keyspace.full_key(key)) for key in keys):
             encoded = [keyspace.encode(key) for key in keys]
             return (yield from self._ask(waiter, map(Find, in_parts(encoded, len, REQUEST_BYTES))))
         yield from self._catch_up(waiter)
+        revision = core.copy.shown_revision
         located = [_locate(core, key) for key in keys]
-        return _lookup_result(core, [each for each in located if each is not None])
+        return revision, _lookup_result(core, [each for each in located if each is not None])
 
     def _list(self, waiter: Waiter, prefix: str) -> Steps[Found]:
         """List the keys with a prefix from this process's copy if possible, or else from the node, without values."""
@@ -109,7 +116,8 @@ class Lookup:
         yield from waiter.until_readable(core.seconds(self.timeout))
         full_prefix = core.keyspace.full_prefix(prefix)
         if not core.keyspace.lists(full_prefix):
-            return (yield from self._ask(waiter, [Pairs(pack_text(full_prefix), values=False)]))
+            _, found = yield from self._ask(waiter, [Pairs(pack_text(full_prefix), values=False)])
+            return found
         yield from self._catch_up(waiter)
         pairs = core.keyspace.pairs_with_deadlines(prefix, after=None, limit=None, reverse=False)
         located = [(key, item, deadline, core.copy.wall_deadline_of(item)) for key, item, deadline in pairs]
@@ -119,13 +127,16 @@ class Lookup:
         if (wait := self.d._core.wait_before_read(self.linearizable, None, self.timeout)) is not None:
             yield from wait(waiter)
 
-    def _ask(self, waiter: Waiter, queries: Iterable[Query]) -> Steps[Found]:
+    def _ask(self, waiter: Waiter, queries: Iterable[Query]) -> Steps[tuple[int, Found]]:
+        """Send one or more queries. Returns the revision of the first answer, and the keys of all."""
         core = self.d._core
+        revisions = []
         located: list[_Located] = []
         for query in queries:
             answer = yield from ask_query(waiter, query, core.seconds(self.timeout), self.linearizable)
+            revisions.append(answer.revision)
             located += [(core.keyspace.decode(row.key), row, row.deadline, row.wall_ms) for row in answer.rows]
-        return _lookup_result(core, located)
+        return revisions[0], _lookup_result(core, located)
 
 
 def _locate(core: DictCore[str, Any], key: str) -> _Located | None:

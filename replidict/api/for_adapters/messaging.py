@@ -51,14 +51,21 @@ def announce(d: ReplicatedDict[str, Any], key: str, value: Any, wait: bool) -> N
 
 class NewValues:
     """A watch that never blocks, so that one thread can wait for many. It returns the values that are stored under a
-    key or a prefix from now on. `wake` is called, from any thread, when there may be one, and must not block."""
+    key or a prefix, from now on or `after` a revision. `wake` is called, from any thread, when there may be one, and
+    must not block."""
 
     def __init__(
-        self, d: ReplicatedDict[str, Any], key: str, wake: Callable[[], object], is_prefix: bool = False
+        self,
+        d: ReplicatedDict[str, Any],
+        key: str,
+        wake: Callable[[], object],
+        is_prefix: bool = False,
+        after: int | None = None,
     ) -> None:
+        """If the changes after `after` are no longer kept, this or `take` raises `HistoryLost`."""
         d._core.await_loaded()
         key, prefix = (ANY, key) if is_prefix else (key, None)
-        self._reader = ChangeReader(d._core, key, prefix, after=None, snapshot=False, resync=False, wake=wake)
+        self._reader = ChangeReader(d._core, key, prefix, after=after, snapshot=False, resync=False, wake=wake)
         self._events: deque[Event[str, Any]] = deque()
 
     def take(self) -> Event[str, Any] | None:

@@ -73,13 +73,12 @@ class StateWait:
         caller has removed all keys from `_keys`."""
         # The first read gets some time even if the deadline has passed, so that a finished result is still returned.
         seconds = min(max(self._deadline - time.monotonic(), READ_WITHIN), OUTAGE_MAX)
-        d.barrier(timeout=seconds)  # or the read, or a watch that begins in the past, may show a forgotten result
+        # Unless the read is linearizable, it or the watches after it may show a result that has been forgotten.
+        revision, current = Lookup(d, linearizable=True, timeout=seconds).keys_with_revision(list(self._keys))
+        for key, stored in current.items():
+            yield key, stored.revision, stored.value()
         with ExitStack() as stack:
-            # Start watching before the read, so that no change is missed.
-            watches = [stack.enter_context(closing(watch)) for watch in self._open_watches(d)]
-            current = Lookup(d, linearizable=False, timeout=seconds).keys(list(self._keys))
-            for key, stored in current.items():
-                yield key, stored.revision, stored.value()
+            watches = [stack.enter_context(closing(watch)) for watch in self._open_watches(d, after=revision)]
             while self._keys:
                 self._woken.clear()
                 for watch in watches:
@@ -88,13 +87,13 @@ class StateWait:
                 if self._keys:
                     self._pause(self._interval)
 
-    def _open_watches(self, d: Dict) -> Iterator[NewValues]:
-        """Open a watch for each key or, if there are many, one for all results."""
+    def _open_watches(self, d: Dict, after: int) -> Iterator[NewValues]:
+        """Open a watch for each key that is still awaited or, if there are many, one for all results."""
         if len(self._keys) > WATCHES_MAX:
-            yield NewValues(d, self._cluster.folder("results"), self._woken.set, is_prefix=True)
+            yield NewValues(d, self._cluster.folder("results"), self._woken.set, is_prefix=True, after=after)
         else:
             for key in self._keys:
-                yield NewValues(d, key, self._woken.set, is_prefix=False)
+                yield NewValues(d, key, self._woken.set, is_prefix=False, after=after)
 
     def _pause(self, seconds: float) -> None:
         """Call `on_interval` if it is due, and then wait for a change, for at most `seconds`. Raises Celery's

@@ -17,9 +17,15 @@ def max_feature_level():
 
 
 @pytest.fixture
-def node(tmp_path, request, max_feature_level):
+def history_entries():
+    return QUICK.history_entries
+
+
+@pytest.fixture
+def node(tmp_path, request, max_feature_level, history_entries):
     """A dict with a single node. The fixture's optional parameter is its `max_dict_bytes`."""
     options = replace(QUICK, max_dict_bytes=getattr(request, "param", None), max_feature_level=max_feature_level)
+    options = replace(options, history_entries=history_entries)
     with ReplicatedDict(
         tmp_path / "node", address=free_addresses(1)[0], secret=SECRET, options=options, timeout=60
     ) as d:

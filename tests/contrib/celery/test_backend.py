@@ -5,6 +5,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, nullcontext
+from unittest.mock import Mock
 
 import pytest
 from celery import chain, exceptions
@@ -14,9 +15,11 @@ from celery.app.task import Context
 from replidict import DictFull, NotCommitted, ReplicatedDict
 from replidict.contrib.celery import result_quota, room, waiting
 from replidict.contrib.celery.site import cluster_of
+from replidict.messages.copy_messages import AskQuery, Subscribe
 from tests.contrib.celery.shop import TIMEOUT, app_for
 from tests.support.adapters import close_dicts as close_dicts
 from tests.support.clusters import standing_still
+from tests.support.internals import copy_of
 
 pytestmark = pytest.mark.slow
 
@@ -138,6 +141,39 @@ def test_get_does_not_replay_a_forgotten_result(node, app):
         wait([result], timeout=0.3)  # time to begin a watch at the outdated revision
     with pytest.raises(exceptions.TimeoutError):
         result.result()
+
+
+def test_get_of_a_finished_task_sends_one_query(app, monkeypatch):
+    """It needs no barrier before its read, and no watch after it."""
+    app.backend.mark_as_done("task", 1)
+    link = copy_of(app.backend._cluster.open()).link
+    monkeypatch.setattr(link, "post", Mock(wraps=link.post))
+    assert app.AsyncResult("task").get(TIMEOUT) == 1
+    sent = [type(call.args[0]) for call in link.post.call_args_list]
+    assert sent.count(AskQuery) == 1 and Subscribe not in sent
+
+
+@pytest.mark.parametrize("history_entries", [100, 2], ids=["history kept", "history lost"])
+@pytest.mark.parametrize("way", ["without a copy", "with a copy of the results", "with a full copy", "with a token"])
+def test_get_sees_a_result_that_comes_between_its_read_and_its_watch(node, url, token_url, way, history_entries):
+    """The watch begins where the read has ended. If the changes since then are gone, `get` reads again."""
+    urls = {
+        "without a copy": url,
+        "with a copy of the results": f"{url}&copy=celery/results/",
+        "with a full copy": f"{url}&copy=true&history_entries={history_entries}",
+        "with a token": token_url,
+    }
+    app = app_for(urls[way])
+    app.backend.store_result("task", 0, "PROGRESS")
+
+    def finish_the_task(meta):
+        if meta["status"] == "PROGRESS":
+            app.backend.mark_as_done("task", 1)
+            for number in range(10):
+                node["other"] = number
+            app.backend._cluster.open().barrier()
+
+    assert app.AsyncResult("task").get(TIMEOUT, interval=3600, on_message=finish_the_task) == 1
 
 
 def test_waiting_is_not_for_errors_that_stay(url, tmp_path):
