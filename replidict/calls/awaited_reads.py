@@ -9,7 +9,7 @@ from replidict.calls.token_answers import check_query
 from replidict.errors import ReadTimeout, ReplidictError
 from replidict.fsm.values.codec import decode_key
 from replidict.local_copy.dict_copy import DictCopy
-from replidict.local_copy.waiting import Steps, Waiter
+from replidict.local_copy.waiting import Steps, Waiter, on_write
 from replidict.messages import queries
 from replidict.messages.effects import Answer
 from replidict.text import brief
@@ -24,9 +24,11 @@ class _Reading(threading.local):
 _reading = _Reading()
 
 
-def ask_without_waiting(copy: DictCopy, query: queries.Query, seconds: float | None = None) -> Answer:
+def ask_without_waiting(
+    copy: DictCopy, query: queries.Query, seconds: float | None = None, *, instead: str | None = None
+) -> Answer:
     """The `Asker` of an `AsyncDict`. Inside `AsyncDict.read`, return a known answer or raise `Unanswered`. Elsewhere,
-    raise an error that says what to use instead."""
+    raise an error that says what to use `instead`. By default, that depends on the query."""
     if copy.access is not None:
         check_query(copy.access, query)
     reading_copy, answers = _reading.current or (None, None)
@@ -34,17 +36,17 @@ def ask_without_waiting(copy: DictCopy, query: queries.Query, seconds: float | N
         return answers.ask(query)
     if isinstance(query, queries.Find) and query.keys:
         problem = f"the key {brief(decode_key(query.keys[0]))} is not copied"
-        instead = "`await a.get(key)`, `await a.read(function)` or, for a transaction, `await a.transact(function)`"
+        awaited = "`await a.get(key)` or `await a.read(function)`"
     elif isinstance(query, queries.Find | queries.Pairs | queries.Count):
         problem = "not all of these keys are copied"
-        instead = (
-            "`await a.read(a.scan, prefix)`, `await a.read(len, a)`, `await a.snapshot()` or, for a transaction, "
-            "`await a.transact(function)`"
-        )
+        awaited = "`await a.read(a.scan, prefix)`, `await a.read(len, a)` or, for a queue, `await a.read(len, jobs)`"
     else:
         problem = "this process has no copy of the locks, queues and streams"
-        instead = "`await a.read(function)`, as in `await a.read(jobs.counts)` or `await a.read(a.leader, name)`"
-    raise ReplidictError(f"{problem}, and asking the node would block the event loop: use {instead}, or change copy=")
+        awaited = "`await a.read(function)`, as in `await a.read(len, jobs)` or `await a.read(a.leader, name)`"
+    advice = f"use {instead or awaited}, or change copy="
+    if instead is None and on_write.get() is not None:  # in the body of a transaction
+        advice += ". A transaction's function may be `async def`, and can read keys through `t` without await"
+    raise ReplidictError(f"{problem}, and asking the node would block the event loop: {advice}")
 
 
 def repeat_with_answers[Returned](waiter: Waiter, function: Callable[[], Returned], seconds: float) -> Steps[Returned]:

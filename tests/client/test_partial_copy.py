@@ -368,6 +368,27 @@ async def test_the_event_loop_is_never_blocked(connect):
             t.get("users/1")
 
 
+@pytest.mark.parametrize("copy", [False, "jobs/"])
+@in_a_loop
+async def test_a_body_is_told_how_to_count_a_queue(node, connect, copy):
+    """The error doesn't recommend the call that is being made. Its advice works, and the commit checks that count."""
+    a = connect(copy).aio
+    jobs = a.queue("jobs/")
+    with pytest.raises(ReplidictError, match=r"await a\.read\(len, jobs\).*async def") as caught:
+        await a.transact(lambda t: len(jobs))
+    assert "a.transact" not in str(caught.value)
+    counts = []
+
+    async def put_if_empty(t):
+        counts.append(await a.read(len, jobs))
+        if counts[-1] == 0:
+            await asyncio.to_thread(node.queue("jobs/").put, "of another process")
+            jobs.put("too many", t)
+
+    await a.transact(put_if_empty)
+    assert counts == [0, 1] and len(node.queue("jobs/")) == 1
+
+
 @pytest.mark.parametrize("read", [lambda t: t["flags/a"], lambda t: t.scan("flags/")], ids=["key", "prefix"])
 @in_a_loop
 async def test_a_change_between_two_runs_of_a_coroutines_transaction_is_a_conflict(connect, read):
