@@ -102,7 +102,8 @@ class Lookup:
         keyspace = core.keyspace
         if not core.copy.is_readable:  # it is not known yet what a token may read
             yield from waiter.before_read(core.seconds(self.timeout), self.linearizable)
-        if not all(core.copy.copies(keyspace.full_key(key)) for key in keys):
+        full_keys = map(keyspace.full_key, keys)
+        if not all(map(core.copy.copies, full_keys)):
             encoded = [keyspace.encode(key) for key in keys]
             return (yield from self._ask(waiter, map(Find, in_parts(encoded, len, REQUEST_BYTES))))
         yield from self._catch_up(waiter)
