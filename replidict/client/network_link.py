@@ -286,19 +286,16 @@ class NetworkLink(NodeLink):
     def _end_search(self, now: float) -> None:
         """Show the copy although it has not caught up. Warn unless the node is known to be current. An empty copy stays
         hidden, and the search begins again."""
-        if self.copy.is_empty:
-            self.copy.is_unconfirmed = True
-            self._loaded_at = now
-            return
         health = self._judge.health
-        if health.first_current is None or not health.is_current:  # it has never been current, or is not now
+        if self.copy.is_empty:
+            self._loaded_at = now
+        elif health.first_current is None or not health.is_current:  # it has never been current, or is not now
             why = (
                 f"has found no node that is up to date, so plain reads may return old values until it does. It has "
                 f"the copy of {self.address}. Check that a majority of the voters is running and reachable"
             )
             self._log_throttle.log("old copy", now, why)
-        self.copy.begin_stale_reads()
-        self.copy.show_copy()
+        self.copy.on_search_ended()
 
     def _leave_node(self, verdict: Verdict) -> None:
         if verdict.is_slow:
