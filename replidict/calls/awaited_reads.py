@@ -55,8 +55,8 @@ def repeat_with_answers[Returned](waiter: Waiter, function: Callable[[], Returne
     answers = Answers()
     deadline = copy.clock() + seconds
     seconds_left = seconds
+    is_late = False
     yield from waiter.until_readable(seconds)
-    deadline = copy.clock() + copy.time_left(deadline, seconds)  # the dict's timeout may have started again
     while True:
         outer_read = _reading.current
         _reading.current = (copy, answers)
@@ -66,10 +66,11 @@ def repeat_with_answers[Returned](waiter: Waiter, function: Callable[[], Returne
             pass
         finally:
             _reading.current = outer_read
-        if seconds_left < 0:
+        if is_late:
             raise ReadTimeout(
                 f"the function of read() still needed the node after {seconds:g} s. It runs again after each answer, "
                 "so it must make the same few reads each time: for many keys, use get_many()"
             )
         yield from answers.fetch(waiter, seconds_left, is_late=False)
-        seconds_left = deadline - copy.clock()
+        seconds_left = copy.time_left(deadline, seconds)
+        is_late = not seconds_left

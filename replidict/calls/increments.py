@@ -119,17 +119,18 @@ def add_on_nodes(waiter: Waiter, prepared: Prepared, may_wait: MayWait, seconds:
     """Write a command with increments from `for_nodes`, and return its result. Raises `OutOfRange`. The increments give
     way for at most half of the timeout, at most `LOSSES` times, and only if the caller may wait."""
     copy = waiter.copy
-    began = copy.clock()
+    deadline = copy.clock() + seconds
     result = yield from waiter.write(prepared, seconds)
     refusals = 0  # a transaction may be refused for one key after another
     while type(result) is list and result[:1] == [cmd.OUT_OF_TURN]:
         refusals += 1
         turn = SharedTurn(waiter, result[1].decode())
         try:
-            has_turn = may_wait(copy) and (yield from turn.take(until=began + seconds / 2))
+            half_time = copy.timeouts.end(deadline, seconds) - seconds / 2
+            has_turn = may_wait(copy) and (yield from turn.take(until=half_time))
             if not has_turn or refusals == LOSSES:
                 prepared = replace(prepared, operation=_without_turns(prepared.operation))
-            result = yield from waiter.write(prepared, time_for_write(copy, began + seconds, seconds))
+            result = yield from waiter.write(prepared, time_for_write(copy, deadline, seconds))
         finally:
             turn.leave()
     if type(result) is list and result[:1] == [cmd.OUT_OF_RANGE]:

@@ -139,9 +139,9 @@ class Congestion:
         self._latencies.extend([0.0] * SAMPLES)
         self.behind_until = -inf
 
-    def drops(self, queued_at: float, timeout: float, last_deadline: float, now: float) -> bool:
-        """Decide whether to drop a write that was queued at `queued_at`, because it would probably time out before it
-        is confirmed. If so, note the time. `last_deadline` is when the newest queued write times out."""
+    def drops(self, queued_at: float, timeout: float, deadline: float, last_deadline: float, now: float) -> bool:
+        """Decide whether to drop a write that was queued at `queued_at`, because it is unlikely to be confirmed by its
+        `deadline`. If so, note the time. `last_deadline` is when the newest queued write times out."""
         if now >= self.behind_until or queued_at > self._full_batch_sent_at:
             return False  # the process is not behind, or this write has not had to wait for a whole batch
 
@@ -158,7 +158,7 @@ class Congestion:
         if newest_is_late_too and not has_dropped:
             time_needed = BARELY * self._expected_latency
 
-        is_late = queued_at + timeout < now + time_needed
+        is_late = deadline < now + time_needed
         if is_late:
             self._dropped_at = now
         return is_late

@@ -82,13 +82,13 @@ def test_a_thread_that_stalls_past_its_deadline_leaves_nothing_behind(replidict_
     waiter is left behind."""
     copy = copy_of(replidict_dict)
     # `Turns` takes the locks of one transaction. A `Line` is the queue of this process's waiters for one lock.
-    turns = Turns(ThreadWaiter(copy), copy.clock() + 3600)
+    turns = Turns(ThreadWaiter(copy), copy.clock() + 3600, 3600)
     turns.wanted.add("replidict.transact a")
     original = getattr(Line, step)
 
     def stall(*arguments):
         # Let the deadline pass, and the node's thread notice it, just before this step.
-        turns._deadline = 0
+        turns._time_left = lambda: 0.0
         copy.call_and_wait(turns._leave_if_late)
         original(*arguments)
 

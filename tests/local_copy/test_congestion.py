@@ -24,7 +24,7 @@ def test_a_write_is_sent_only_with_time_to_spare(timeout, behind_for, spare):
 
     def drops(left):
         """Return whether a write is dropped that has `left` seconds until its timeout."""
-        return congestion.drops(queued_at=now + left - timeout, timeout=timeout, last_deadline=now + timeout, now=now)
+        return congestion.drops(now + left - timeout, timeout, now + left, last_deadline=now + timeout, now=now)
 
     needed = 2 * LATENCY + spare
     assert not drops(needed + 0.01)

@@ -37,13 +37,13 @@ def long_leader_wait(monkeypatch):
 
 
 @contextmanager
-def member(root, addresses, number, kind="own"):
+def member(root, addresses, number, kind="own", timeout=60):
     """Open node `number`, and yield its own dict or one of this `kind` that uses the node."""
-    with open_member(root, addresses, number, options=QUICK, timeout=60) as node:
+    with open_member(root, addresses, number, options=QUICK, timeout=timeout) as node:
         if kind == "own":
             yield node
         else:
-            with opener_for(node, root / f"n{number}", kind, timeout=60)() as d:
+            with opener_for(node, root / f"n{number}", kind, timeout=timeout)() as d:
                 yield d
 
 
@@ -203,16 +203,17 @@ def test_a_scrape_or_a_write_does_not_fall_back(tmp_path, stopped):
 
 
 @pytest.mark.usefixtures("long_leader_wait")
-def test_a_transaction_waits_for_its_own_timeout(tmp_path, stopped):
+@pytest.mark.parametrize("kind", ["own", "attached"])
+def test_a_transaction_waits_for_its_own_timeout(tmp_path, stopped, kind):
     """Without a leader, a transaction's first read waits for the transaction's timeout, not the dict's longer one. If
     it is not linearizable, it then reads the local copy, but can't commit.
     """
     with (
-        open_member(tmp_path, stopped, 0, options=QUICK, timeout=3600) as d,
+        member(tmp_path, stopped, 0, kind, timeout=3600) as d,
         d.transaction(linearizable=False, timeout=0.01) as t,
     ):
         assert t["a"] == 1
-    with open_member(tmp_path, stopped, 0, options=QUICK, timeout=3600) as d, pytest.raises(NotCommitted):
+    with member(tmp_path, stopped, 0, kind, timeout=3600) as d, pytest.raises(NotCommitted):
         d.transact(lambda t: t.increment("a"), timeout=0.01)
 
 

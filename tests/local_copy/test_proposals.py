@@ -45,6 +45,7 @@ from replidict.local_copy.proposals import (
 )
 from replidict.local_copy.reads import Read
 from replidict.local_copy.statistics import Statistics
+from replidict.local_copy.timeouts import Timeouts
 from replidict.options import Options
 from replidict.runtime.threads import Latch
 from replidict.version import LEVEL, OLDEST
@@ -93,7 +94,8 @@ class Process:
         consensus: Any = SimpleNamespace(
             clock=lambda: self.now, rng=Random(1), forwarding=self.leader, state=self.state
         )
-        self.proposals = Proposals(consensus, OPTIONS, self.wake, self.level, Statistics(consensus.clock), lambda: None)
+        statistics = Statistics(consensus.clock)
+        self.proposals = Proposals(consensus, OPTIONS, self.wake, self.level, statistics, lambda: None, Timeouts())
 
     def submit(self, operation: cmd.Operation, size: int = 10, *, first: bool = False, **arguments: Any) -> Write:
         def done() -> None:

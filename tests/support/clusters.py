@@ -15,7 +15,7 @@ import pytest
 from replidict import Options, ReplicatedDict
 from replidict.api.internals import core_of, let_attach
 from replidict.client.rpc import Client
-from replidict.local_copy.dict_copy import DictTimeout
+from replidict.local_copy.timeouts import DictTimeout
 from replidict.node.lifecycle import node_runner, opening
 from replidict.node.raft_node import RaftNode
 from replidict.raft.engine import Engine

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import Any, cast
 
+from replidict.api.core import DictCore
 from replidict.api.leadership import Leadership
 from replidict.api.locks import Held
 from replidict.api.replicated_dict import ReplicatedDict, SubDict
@@ -87,10 +88,9 @@ def with_timeout(d: ReplicatedDict[str, Any], timeout: float) -> ReplicatedDict[
     """Return a view of a dict that has another default timeout."""
     keyspace = d._core.keyspace
     keyspace_with_timeout = keyspace.asking_with(
-        lambda query, seconds=None: keyspace.ask(query, timeout if seconds is None else seconds)
+        lambda query, seconds=None: keyspace.ask(query, core.timeout if seconds is None else seconds)
     )
-    core = d._core.view(keyspace_with_timeout, d._core.codec)
-    core.timeout = timeout
+    core: DictCore[str, Any] = d._core.view(keyspace_with_timeout, d._core.codec, timeout)
     view: ReplicatedDict[str, Any] = ReplicatedDict.__new__(ReplicatedDict)
     view._use(core)  # initializes it without opening anything
     return view
