@@ -4,7 +4,6 @@ import asyncio
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from math import inf
 from threading import get_ident
 
 import pytest
@@ -14,7 +13,7 @@ from replidict.fsm.outcomes import Item
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import DEFAULT_CODEC, encode_key
 from replidict.local_copy import unconfirmed_reads
-from replidict.local_copy.unconfirmed_reads import UnconfirmedReads
+from replidict.local_copy.unconfirmed_reads import Stage, UnconfirmedReads
 from tests.support.clusters import KINDS, QUICK, cluster, open_member, opener_for, wait_until
 from tests.support.internals import copy_of
 
@@ -218,7 +217,7 @@ def test_a_partial_copy_does_not_reset_a_busy_key(tmp_path, kind):
     with stale_node_without_leader(tmp_path, {"orders": 5}, kind) as (d, errors_of):
         assert "orders" not in d
         assert errors_of([lambda: d.set("started", True)]) == [None]
-        wait_until(lambda: copy_of(d).stale_reads.caught_up_at < inf, "the copy has caught up")
+        wait_until(lambda: copy_of(d).stale_reads.stage is not Stage.BEHIND, "the copy has caught up")
         with ReplicatedDict.connect(d.status().address) as other:
             other.increment("orders")
         with pytest.raises(TransactionConflict):
