@@ -42,7 +42,6 @@ class LinkedCopy(Protocol):
     """What a link needs from its `RemoteCopy`."""
 
     is_readable: bool
-    is_unconfirmed: bool
     needs_confirmation: bool
     has_state: bool
     prefixes: tuple[str, ...] | None
@@ -62,8 +61,8 @@ class LinkedCopy(Protocol):
     def show_copy(self) -> None:
         """Let readers use the copy."""
 
-    def begin_stale_reads(self) -> None:
-        """Note what the program reads from now on, because the copy is not up to date."""
+    def on_search_ended(self) -> None:
+        """Called when the link gives up its search for a node that makes the copy current."""
 
     def note_caught_up(self) -> None:
         """Note that the copy is up to date."""
