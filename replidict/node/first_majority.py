@@ -1,4 +1,4 @@
-"""Holds back the writes of a restored or recovered cluster until a majority of its nodes has voted once.
+"""Holds back the writes of a restored or recovered cluster until a majority of its nodes has joined it.
 
 Such a cluster begins with one voter. If that node confirmed writes, they would be on one disk, and the old cluster's
 nodes could still come back as a majority, and confirm other writes.
@@ -8,7 +8,9 @@ Rules:
 1. The rule binds only a node with `peers=` or `discover=`. Without them, the node runs alone.
 2. With `discover=`, the majority is that of the cluster's `voter_count`. With `peers=`, it is that of the members that
    want a vote, which at first are the listed nodes. So members that are removed or made read replicas don't count.
-3. The wait is stored, and ends for good with the first committed configuration that has so many voters.
+3. The wait is stored, and ends for good with the first committed configuration that has a second voter. By rule 6, a
+   majority has then caught up, or the first node was told to run alone. The others can't tell which, so if they waited
+   for more voters, one of them would hold all writes once it leads.
 4. A node that joins during the wait takes part in it, because it may become the leader before the wait ends.
 5. The leader holds the commands of all programs, but appends its own. A program's first command requests a session, so
    its writes are not even sent, and raise `NotCommitted`.
@@ -34,17 +36,17 @@ class FirstMajority:
         self.step()
 
     def step(self) -> None:
-        """End the wait if enough nodes vote. Until then, hold the commands if the node has `peers=` or `discover=`."""
+        """End the wait if it is over. Until then, hold the commands if the node has `peers=` or `discover=`."""
         if not self._member.pins.awaits_voters:
             return
         state = self._state
         members = state.committed_members
         if len(members.all) > 1:
             self.expects_peers = False
-        voters = len(members.voters)
         majority = self._count_wanted() // 2 + 1
-        runs_alone = voters == 1 and not self._settings.finds_others  # it may get its argument back later
-        if voters >= majority and not runs_alone:
+        # A node without `peers=` or `discover=` may get its argument back later, and must then wait again.
+        needs_no_others = majority == 1 and self._settings.finds_others
+        if len(members.voters) > 1 or needs_no_others:
             self._member.set_awaits_voters(False)
             state.voters_needed = 0
             self._forwarding.release()

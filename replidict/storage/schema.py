@@ -135,7 +135,7 @@ class Pins(msgspec.Struct, frozen=True, array_like=True):
     witnesses: list[str] = []
     """The members that know another node at this founder's address."""
     awaits_voters: bool = False
-    """Whether the cluster was restored or recovered, and a majority has yet to vote (see `node.first_majority`)."""
+    """Whether the cluster was restored or recovered, and a majority has yet to join (see `node.first_majority`)."""
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):

@@ -1,4 +1,4 @@
-"""A restored or recovered node with `peers=` or `discover=` takes no write until a majority has voted once."""
+"""A restored or recovered node with `peers=` or `discover=` takes no write until a majority has joined it."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
@@ -86,7 +86,7 @@ def test_two_of_five_nodes_take_no_write(machines):
     write = second.submit("new", True)
     machines.start(2)
     write.result(60)
-    assert count_voters(second) == 3
+    wait_until(lambda: count_voters(second) == 3, "all three vote")
     machines.assert_one_cluster("old", "new")
 
 

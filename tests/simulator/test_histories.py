@@ -8,12 +8,16 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
+from replidict.messages.peer_messages import TransferTo
 from replidict.node.first_majority import FirstMajority
 from replidict.raft.policy.founding import Newcomer
+from replidict.raft.reconfiguration import Reconfiguration
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.histories import INVARIANTS, Search, run_search, story_after
 from tests.simulator.mutants.mutant import Replacements
 from tests.simulator.mutants.roster import ROSTER_MUTANTS, old_leaders
+from tests.simulator.scenarios.basics import put, until
+from tests.simulator.scenarios.members import request_change
 
 
 @contextmanager
@@ -98,6 +102,28 @@ def test_a_restored_cluster_of_five_can_lose_one_of_its_first_three_voters() -> 
         assert len(told.directories["e"][-1].keys) == len("abc" + "ab" + "abde")
 
 
+def test_a_node_that_joined_a_restored_one_stops_waiting_once_that_runs_alone() -> None:
+    """Two of five nodes take no write, so the first is restarted without `peers=`, and promotes the second. That one is
+    then ready, and takes writes as the leader."""
+    with story_after("ab", Search(founders=5, is_restored=True)) as story:
+        first = story.machines["a"]
+        second = story.machines["b"]
+        state = second.node.engine.state
+        assert second.node.is_starting
+
+        first.crash()
+        first.peers = []
+        story.hosts["a"].start()
+        until(story.world, lambda: state.votes_in(state.committed_members), "the second node votes")
+        request_change(first, TransferTo(second.address))
+        until(story.world, lambda: state.is_leader, "the second node leads")
+
+        write = put(second, 1, key="seat")
+        until(story.world, lambda: write.answered, "the write is answered")
+        assert "seat" in second.node.machine.items
+        assert not second.node.is_starting
+
+
 def test_a_node_that_cannot_be_called_must_not_propose(monkeypatch: pytest.MonkeyPatch) -> None:
     """The search notices if nodes promise although they have not reached each other."""
     report = Newcomer.report
@@ -110,6 +136,13 @@ def test_a_restored_node_must_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """The search notices if a restored node writes by itself."""
     monkeypatch.setattr(FirstMajority, "step", lambda self: None)
     with pytest.raises(Violation, match="alone"), story_after("a", Search(is_restored=True)):
+        pass
+
+
+def test_a_restored_node_must_not_promote_a_minority(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The second voter ends the wait, so the search notices if it gets its vote while only two of five nodes run."""
+    monkeypatch.setattr(Reconfiguration, "_promotes_too_early", lambda self, wanted: False)
+    with pytest.raises(Violation, match="alone"), story_after("ab", Search(founders=5, is_restored=True)):
         pass
 
 

@@ -8,6 +8,7 @@ from replidict.local_copy.reads import Read
 from replidict.messages.peer_messages import (
     AddMember,
     AppendEntries,
+    Change,
     ConfirmLeader,
     MembersAre,
     Message,
@@ -24,7 +25,7 @@ from tests.simulator.scenarios.basics import leader, put, until, wait_for_leader
 type Reply = list[tuple[Verdict, str]]
 
 
-def request_change(machine: Machine, wanted: AddMember | RemoveMember) -> Reply:
+def request_change(machine: Machine, wanted: Change) -> Reply:
     """Request a change from a node. The answer is appended to the returned list."""
     reply: Reply = []
     assert machine.node is not None
