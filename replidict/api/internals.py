@@ -17,7 +17,7 @@ from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.local_copy.statistics import Recent
 from replidict.local_copy.waiting import acting_for as acting_for
 from replidict.messages.copy_messages import NodeSettings
-from replidict.messages.queries import Jobs, Pairs, pack_text
+from replidict.messages.queries import Count, Jobs, Pairs, pack_text
 from replidict.node.lifecycle.node_runner import NodeRunner
 from replidict.node.sharing.attached_runner import AttachedRunner
 from replidict.options import NO_NETWORK, Options
@@ -149,6 +149,12 @@ def failed_jobs_of(d: ReplicatedDict[Any, Any], prefix: str, limit: int, seconds
     keyspace = core_of(d).keyspace
     rows = keyspace.ask(Jobs(keyspace.full_prefix(prefix), "failed", 0, limit, values=False), seconds).rows
     return [row.job for row in rows if row.job is not None]
+
+
+def schedule_count_of(d: ReplicatedDict[Any, Any], prefix: str, seconds: float) -> int:
+    """Return how many schedules a queue has."""
+    keyspace = core_of(d).keyspace
+    return keyspace.ask(Count(pack_text(records_of(keyspace.full_prefix(prefix)))), seconds).count
 
 
 def schedules_of(d: ReplicatedDict[Any, Any], prefix: str, limit: int, seconds: float) -> list[dict[str, str | None]]:

@@ -4,6 +4,7 @@ Rules:
 
 1. The Content-Security-Policy lets the page load files only from this server, and forbids inline scripts.
 2. The files contain no data, so a browser can load them without a token. The page then asks the user for the token.
+3. The query is ignored, because links from dashboards and mails often add one.
 """
 
 from importlib.resources import files
@@ -11,8 +12,6 @@ from importlib.resources import files
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
-
-from replidict.http.requests import parameters_of
 
 _TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 _POLICY = (
@@ -39,12 +38,10 @@ class StatusPage:
 
     async def index(self, request: Request) -> Response:
         """GET /."""
-        parameters_of(request, set())
         return self._file("index.html")
 
     async def file(self, request: Request) -> Response:
         """GET /page/NAME."""
-        parameters_of(request, set())
         name = request.path_params["name"]
         if name not in self._files or name == "index.html":
             raise HTTPException(404)

@@ -132,6 +132,7 @@ def test_streams_show_only_what_may_be_read_and_end_with_their_token(both, monke
         assert HIDDEN not in json.dumps(page) and not page["status"]["digest"]
         assert (page["queue_count"], page["failed_job_count"], len(page["locks"])) == (1, 0, 1)
         assert [(each["prefix"], each["name"]) for each in page["schedules"]] == [("app/jobs/", "nightly")]
+        assert page["schedule_count"] == 1
         while not unrestricted_live.message()["failed_jobs"]:
             pass
 

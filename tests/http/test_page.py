@@ -61,7 +61,7 @@ def test_the_page_is_served_with_a_strict_policy(client: TestClient) -> None:
     assert "default-src 'none'" in policy and "unsafe" not in policy and "frame-ancestors 'none'" in policy
     for path in ("/page/index.html", "/page/no.js", "/page/..%2Fapp.py", "/page/"):
         assert_problem(client.get(path), None, 404)
-    assert_problem(client.get("/?x=1"), "bad-argument")
+    assert client.get("/?from=dashboard").text == answer.text
 
 
 def test_the_page_needs_no_other_host_and_nothing_inline() -> None:

@@ -1,5 +1,6 @@
-"""The status page in headless Chromium: what it shows, and how it follows an election."""
+"""The status page in headless Chromium: what it shows, and how it follows elections and failures."""
 
+import dataclasses
 import json
 import signal
 import subprocess
@@ -13,13 +14,19 @@ from urllib.parse import urlsplit
 import pytest
 from selenium import webdriver
 from selenium.webdriver.common.by import By
+from starlette.applications import Starlette
+from starlette.routing import Mount
 
-from replidict import Options, ReplicatedDict
+from replidict import DictFull, Options, ReadTimeout, ReplicatedDict
+from replidict.api.core import DictCore
 from replidict.client import link
+from replidict.http import asgi, status_stream
 from replidict.http.server import TOKEN_FILE
+from replidict.node.memory_guard import MemoryGuard
 from tests.support.browser import CHROMIUM, DRIVER, headless_chromium
-from tests.support.clusters import Dict, cluster, free_addresses, wait_until
-from tests.support.http import OPTIONS, manual_block, serving
+from tests.support.clusters import Dict, cluster, free_addresses, steady_leader, wait_until, wire_of
+from tests.support.event_source import EventSource
+from tests.support.http import OPTIONS, manual_block, serving, serving_app
 from tests.support.http import port as port
 from tests.support.internals import runner_of
 from tests.support.serving import leader_of, status, three_served_nodes
@@ -30,6 +37,8 @@ pytestmark = [
         not (CHROMIUM and DRIVER), reason="needs Chromium and its driver: apt-get install chromium chromium-driver"
     ),
 ]
+
+TOKEN = "the-token-of-the-port"
 
 
 class Browser:
@@ -47,7 +56,9 @@ class Browser:
         return [str(each) for each in self.driver.execute_script(script, selector)]
 
     def click(self, selector: str) -> None:
-        self.driver.find_element(By.CSS_SELECTOR, selector).click()
+        target = self.driver.find_element(By.CSS_SELECTOR, selector)
+        self.driver.execute_script("arguments[0].scrollIntoView({block: 'nearest'})", target)  # from under the header
+        target.click()
 
     def type(self, selector: str, text: str) -> None:
         field = self.driver.find_element(By.CSS_SELECTOR, selector)
@@ -57,6 +68,23 @@ class Browser:
     def shows(self, selector: str, text: str) -> None:
         """Wait until a matching element contains this text."""
         wait_until(lambda: any(text in each for each in self.texts(selector)), f"{selector} shows {text!r}", 30)
+
+    def enter_token(self, token: str) -> None:
+        """Paste a token into the form, and submit it."""
+        self.driver.execute_script("document.getElementById('token-text').value = arguments[0]", token)
+        self.click("#token button")
+
+    def list_keys(self, prefix: str) -> None:
+        self.type("#prefix", prefix)
+        self.click("#browse button")
+
+    def is_in_view(self, selector: str) -> bool:
+        """Whether an element is displayed, and wholly on the screen."""
+        script = """
+            const box = document.querySelector(arguments[0]).getBoundingClientRect();
+            return box.height > 0 && box.top >= 0 && box.bottom <= innerHeight;
+        """
+        return bool(self.driver.execute_script(script, selector))
 
     def fits(self, width: int, height: int = 780) -> bool:
         """Whether the page fits into a screen of this width."""
@@ -84,9 +112,16 @@ def chromium() -> Iterator[webdriver.Chrome]:
         yield driver
 
 
+@pytest.fixture(autouse=True)
+def frequent_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a server in this process send five events per second, so that the tests wait less."""
+    monkeypatch.setattr(status_stream, "EVERY", 0.2)
+
+
 @contextmanager
-def tab(chromium: webdriver.Chrome) -> Iterator[Browser]:
-    """Use the browser with an empty tab and a wide screen, and check that its console stays empty."""
+def tab(chromium: webdriver.Chrome, *, requests_fail: bool = False) -> Iterator[Browser]:
+    """Use the browser with an empty tab and a wide screen, and check that its console stays empty. With
+    `requests_fail`, it may report failed requests."""
     browser = Browser(chromium)
     chromium.get("about:blank")
     # Discard the requests and console messages of earlier tests.
@@ -94,10 +129,18 @@ def tab(chromium: webdriver.Chrome) -> Iterator[Browser]:
     browser.complaints()
     try:
         yield browser
-        assert browser.complaints() == []
+        assert [each for each in browser.complaints() if not (requests_fail and "Failed to load" in each)] == []
     finally:
         chromium.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
         chromium.get("about:blank")
+
+
+def address_of(node: Dict) -> str:
+    return str(node.status().address)
+
+
+def time_out(*arguments: object, **options: object) -> None:
+    raise ReadTimeout("the node has not answered")
 
 
 def named_leader(rows: list[str]) -> list[str]:
@@ -339,7 +382,7 @@ def test_the_token_is_asked_for(d: Dict, chromium: webdriver.Chrome) -> None:
 def test_an_access_token_sees_its_keys_until_it_ends(d: Dict, chromium: webdriver.Chrome) -> None:
     """The page works with an access token. Once that is revoked, the page asks for another."""
     d.update({"app/mine": 1, "other/theirs": 2})
-    with serving(d, token="the-token-of-the-port") as (port, _), tab(chromium) as browser:
+    with serving(d, token=TOKEN) as (port, _), tab(chromium) as browser:
         chromium.get(f"http://localhost:{port}/")
         browser.shows("#token h2", "requires a token")
         browser.type("#token-text", d.create_token("app", read="app/"))
@@ -428,6 +471,262 @@ def test_the_share_of_a_growing_prefix_does_not_shrink_between_counts(d, port, c
         d.update({f"cache/{number}": 0 for number in range(1234)})
         browser.shows("#figures", "1,234")
         assert "100%" in browser.text("#prefixes tbody tr")
+
+
+# -- tokens -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_token_with_any_characters_is_checked(d, chromium):
+    """A wrong token is refused and the form stays, whatever characters were pasted with it. The right one need not be
+    ASCII."""
+    with serving(d, token="pässword-€") as (port, _), tab(chromium, requests_fail=True) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        for wrong in ("\N{LEFT DOUBLE QUOTATION MARK}token", "€", "to\N{ZERO WIDTH SPACE}ken", "to\0ken"):
+            browser.enter_token(wrong)
+            wait_until(lambda: "does not accept" in browser.text("#token"), f"{wrong!r} is refused", 30)
+        chromium.refresh()
+        browser.enter_token("pässword-€")
+        browser.shows("#figures", "Keys")
+        assert not browser.is_in_view("#token")
+
+
+def test_nothing_remains_of_what_an_ended_token_could_see(d, chromium):
+    """Once a token has ended, the page holds none of its data, not even hidden. The next token starts afresh."""
+    d.update({"hr/salary": "confidential", "pub/menu": "soup"})
+    with d.lock("hr/payroll"), serving(d, token=TOKEN) as (port, _), tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.enter_token(d.create_token("hr", write="hr/"))
+        browser.shows("#locks", "hr/payroll")
+        browser.list_keys("hr/")
+        browser.shows("#keys", "hr/salary")
+        browser.click("#keys button")
+        browser.shows("#keys pre", "confidential")
+        d.revoke_token("hr")
+        wait_until(lambda: "does not accept" in browser.text("#token"), "the token is refused", 30)
+        assert "hr/" not in chromium.page_source and "confidential" not in chromium.page_source
+
+        browser.enter_token(d.create_token("pub", read="pub/"))
+        browser.shows("#state", "live")
+        browser.click("#browse button")
+        browser.shows("#keys", "pub/menu")
+        assert "hr/" not in chromium.page_source
+
+
+def test_the_page_works_if_the_browser_blocks_its_storage(d):
+    """Without `sessionStorage`, the page works as usual, but asks for the token again after a reload."""
+    with serving(d, token=TOKEN) as (port, _), headless_chromium(blocks_storage=True) as driver, tab(driver) as browser:
+        driver.get(f"http://localhost:{port}/")
+        browser.enter_token(TOKEN)
+        browser.shows("#figures", "Keys")
+        driver.refresh()
+        assert browser.is_in_view("#token")
+
+
+# -- old and unknown data ---------------------------------------------------------------------------------------------
+
+
+def test_the_lag_of_a_member_that_the_leader_has_never_heard_is_unknown(tmp_path, chromium):
+    """A new leader knows neither how many entries its dead predecessor has, nor when that was last heard."""
+    with cluster(tmp_path, options=OPTIONS) as nodes:
+        leader = steady_leader(nodes)
+        page_node = next(node for node in nodes if node is not leader)
+        position = sorted(map(address_of, nodes)).index(address_of(leader))
+        row = f"#members tbody tr:nth-child({position + 1})"
+        with serving(page_node) as (port, _), tab(chromium) as browser:
+            chromium.get(f"http://localhost:{port}/")
+            browser.shows(row, "leader")
+            runner_of(leader).close(farewell=False)
+
+            def has_report_of_new_leader():
+                rows = browser.texts("#members tbody tr")
+                return named_leader(rows) not in ([], [address_of(leader)]) and " ms" in "".join(rows)
+
+            wait_until(has_report_of_new_leader, "the new leader has reported a round trip", 30)
+            behind, last_contact = browser.texts(f"{row} .number")[:2]
+            assert (behind.strip(), last_contact.strip()) == ("\N{EN DASH}", "unreachable")
+
+
+def test_a_node_that_is_cut_off_says_so_until_it_is_back(tmp_path, chromium):
+    """The page of a node that can't reach the others warns that its copy may be old, and shows no lag of theirs."""
+    with cluster(tmp_path, options=OPTIONS) as nodes, serving(nodes[0]) as (port, _), tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#members", " ms")
+        wire_of(nodes[0]).cut(nodes[0].status().peers)
+        browser.shows("#notice.bad", "This node is cut off")
+        wait_until(lambda: browser.text("#members").count("unreachable") == 2, "the others are unreachable", 30)
+        wire_of(nodes[0]).cut([])
+        wait_until(lambda: not browser.is_in_view("#notice"), "the warning is gone", 30)
+
+
+def test_old_data_is_marked_wherever_the_page_is_scrolled_to(d, chromium):
+    """When the node is gone, the data turns grey, and the notice with its age stays in view, even on a small screen."""
+    with tab(chromium, requests_fail=True) as browser:
+        with serving(d) as (port, _):
+            chromium.get(f"http://localhost:{port}/")
+            browser.shows("#figures", "Keys")
+            assert browser.fits(320, 568)
+            chromium.execute_script("scrollTo(0, document.body.scrollHeight)")
+        browser.shows("#notice", "Can't reach the node")
+        assert browser.is_in_view("#notice") and browser.is_in_view("#state") and browser.is_in_view("#browse")
+        assert "The data below is from" in browser.text("#notice") and browser.fits(320, 568)
+        assert chromium.find_element(By.ID, "live").value_of_css_property("filter") == "grayscale(1)"
+
+
+def test_data_is_not_live_until_the_node_has_sent_new_data(d, port, chromium, monkeypatch):
+    """A tab that was hidden marks its data as old. If the node can no longer be queried, it stays so, and the page
+    reports that once the time of day has advanced, as it does while a computer sleeps."""
+    with tab(chromium) as browser, EventSource(port, path="/live"):  # with this stream, the server goes on polling
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#state", "live")
+        failures = []
+        monkeypatch.setattr(status_stream.Live, "_describe", lambda _: failures.append(1) or time_out())
+        wait_until(lambda: failures, "a query has failed")
+        page = chromium.current_window_handle
+        chromium.switch_to.new_window("tab")
+        chromium.close()
+        chromium.switch_to.window(page)
+        browser.shows("#notice", "The data below is from")
+        failures.clear()
+        wait_until(lambda: len(failures) >= 2, "the server could have sent an event")
+        assert browser.text("#state") != "live"
+        chromium.execute_script("const now = Date.now; Date.now = () => now() + 3600_000")
+        browser.shows("#state", "not connected")
+
+
+def test_no_locks_are_denied_that_the_page_can_not_see(d, chromium, monkeypatch):
+    """The page says that no locks are held only if it knows that: not if its token can't see them, and not if they
+    can't be read."""
+    with serving(d, token=TOKEN) as (port, _), tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        with d.lock("hr/payroll"):
+            browser.enter_token(d.create_token("pub", read="pub/"))
+            browser.shows("#state", "live")
+            assert browser.text("#locks-none") == "The locks that are held are not visible here."
+        browser.shows("#locks-none", "No locks are held.")
+        monkeypatch.setattr(DictCore, "lock_infos", time_out)
+        monkeypatch.setattr(ReplicatedDict, "queues", time_out)
+        browser.shows("#notice", "The locks and queues can't be read")
+        assert "can't be read" in browser.text("#locks-none")
+
+
+# -- failures and cut-off lists ---------------------------------------------------------------------------------------
+
+
+def test_each_reason_for_refused_writes_has_a_banner(tmp_path, chromium, monkeypatch):
+    """A full dict has a red banner until keys are deleted. So do a full disk, a lack of memory, and a leader that only
+    this node can't reach. None of them hides another."""
+    options = Options(durability="process", max_dict_bytes=2**20)
+    with ReplicatedDict(tmp_path / "d", options=options) as d, serving(d) as (port, _), tab(chromium) as browser:
+        with pytest.raises(DictFull):
+            for number in range(100):
+                d[str(number)] = bytes(50_000)
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#notice.bad", "% full. Writes that don't fit are refused.")
+        d.clear()
+        wait_until(lambda: not browser.is_in_view("#notice"), "the banner is gone", 30)
+
+        troubled = dataclasses.replace(d.status(), room_bytes=0, unreachable_leader="other:9001")
+        monkeypatch.setattr(ReplicatedDict, "status", lambda _: troubled)
+        monkeypatch.setattr(MemoryGuard, "step", lambda guard, *_: setattr(guard, "refusal", "no memory"))
+        for reason in ("The disk of this node is full", "short of memory", "can't reach the leader, other:9001"):
+            browser.shows("#notice.bad", reason)
+
+
+def test_the_page_says_why_it_has_no_data_yet(d, chromium, monkeypatch):
+    """If the node is down or has too many pages open, the page says so, and starts as soon as it can."""
+    monkeypatch.setattr(status_stream, "MAX_PAGES", 0)
+    with tab(chromium, requests_fail=True) as browser:
+        with serving(d, token=TOKEN) as (port, _):
+            chromium.get(f"http://localhost:{port}/")
+        browser.enter_token(TOKEN)
+        wait_until(lambda: "Can't reach the node" in browser.text("body"), "the reason is shown", 30)
+        with serving(d, token=TOKEN, port=port):
+            wait_until(lambda: "status pages are open" in browser.text("body"), "the next reason is shown", 30)
+            monkeypatch.setattr(status_stream, "MAX_PAGES", 1)
+            browser.shows("#state", "live")
+            assert not browser.is_in_view("#notice")
+
+
+def test_a_list_that_is_cut_off_says_so(d, port, chromium, monkeypatch):
+    """The page says how many schedules there are, or that it has not looked at all queues. Failed jobs are counted even
+    if none of them can be listed."""
+    jobs = d.queue("mail/")
+    for number in range(60):
+        jobs.schedule(f"job {number}", "job", every=9_000_000_000).close()
+    jobs.put("bad")
+    jobs.get().fail("an error")
+    monkeypatch.setattr(status_stream, "MAX_FAILED", 0)
+    with tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#schedules-title", "50 of 60")
+        assert "0 of 1" in browser.text("#failed-title")
+        monkeypatch.setattr(status_stream, "MAX_QUEUES", 0)
+        browser.shows("#schedules-title", "not of all queues")
+
+
+def test_a_failed_request_for_keys_is_shown_where_it_was_made(d, chromium):
+    """A value that can't be loaded has an error at its key. After a listing has failed, "More" continues the list that
+    is shown."""
+    d.update({f"users/{number:02}": number for number in range(40)} | {"x/key": 0})
+    with tab(chromium, requests_fail=True) as browser:
+        with serving(d) as (port, _):
+            chromium.get(f"http://localhost:{port}/")
+            browser.shows("#state", "live")
+            browser.list_keys("users/")
+            browser.shows("#keys-note", "More are available")
+        browser.shows("#state", "not connected")
+        browser.click("#keys button")
+        browser.shows("#keys .value", "Can't reach the node")
+        browser.list_keys("x/")
+        browser.shows("#keys-note", 'The keys under "x/" were not listed. Can\'t reach the node. 30 under "users/"')
+        with serving(d, port=port):
+            browser.shows("#state", "live")
+            browser.click("#more")
+            wait_until(lambda: len(browser.texts("#keys button")) > 30, "there are more keys", 30)
+            assert browser.texts("#keys button") == [f"users/{number:02}" for number in range(40)]
+            del d["users/39"]
+            browser.click("#keys li:last-child button")
+            browser.shows("#keys li:last-child", "no longer exists")
+
+
+# -- text and links ---------------------------------------------------------------------------------------------------
+
+
+def test_text_in_a_value_is_shown_as_it_was_written(d, port, chromium):
+    """Text in any script is readable, and large numbers are exact. Only invisible characters are escaped."""
+    d["key"] = {"city": "東京", "mood": "🚀", "größe": 2**70, "path": "C:\\u6771\\é", "odd": "\u202e\ud800\n"}
+    expected = (
+        r'{"city": "東京", "mood": "🚀", "größe": 1180591620717411303424, "path": "C:\\u6771\\é", '
+        r'"odd": "\u202e\ud800\n"}'
+    )
+    with tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#state", "live")
+        browser.list_keys("")
+        browser.shows("#keys", "key")
+        browser.click("#keys button")
+        browser.shows("#keys pre", "city")
+        assert browser.texts("#keys pre") == [expected]
+
+
+def test_a_link_with_a_query_opens_a_mounted_page_that_names_its_node(tmp_path, chromium):
+    """The page works under a prefix of another application, whatever query a link has. Its title names the node."""
+    with cluster(tmp_path, 1, options=OPTIONS) as [d], tab(chromium) as browser:
+        d["a/b"] = "value"
+        with serving_app(Starlette(routes=[Mount("/admin/store", asgi(d, token=TOKEN))])) as (port, _):
+            chromium.get(f"http://localhost:{port}/admin/store?from=dashboard")
+            assert chromium.title == f"localhost:{port} · replidict"
+            browser.enter_token(TOKEN)
+            browser.shows("#state", "live")
+            assert chromium.title == f"{address_of(d)} · replidict"
+            browser.list_keys("a/")
+            browser.shows("#keys", "a/b")
+            browser.click("#keys button")
+            browser.shows("#keys pre", "value")
+            chromium.get("about:blank")  # or the page reports that the server has stopped
+
+
+# -- other pages ------------------------------------------------------------------------------------------------------
 
 
 def test_a_page_of_another_site_can_not_write(d: Dict, port: int, chromium: webdriver.Chrome) -> None:

@@ -42,8 +42,15 @@ def client_of(d: Dict, *, token: str | None = None) -> Iterator[TestClient]:
 @contextmanager
 def serving(d: Dict, *, token: str | None = None, port: int = 0) -> Iterator[tuple[int, HttpServer]]:
     """Serve the dict, by default on a free port. Yields the port and the server."""
+    with serving_app(app_of(d, token), port) as port_and_server:
+        yield port_and_server
+
+
+@contextmanager
+def serving_app(app: Starlette, port: int = 0) -> Iterator[tuple[int, HttpServer]]:
+    """Like `serving`, for any application."""
     bound = listening(f":{port}")
-    served = HttpServer(app_of(d, token), bound, OPTIONS)
+    served = HttpServer(app, bound, OPTIONS)
     served.start()
     try:
         yield bound.getsockname()[1], served

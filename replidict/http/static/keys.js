@@ -1,57 +1,67 @@
 // The key browser lists the keys with a prefix, a page at a time. It reads a value when the user opens its key.
 
 import {byId, element, setText, show} from "./dom.js";
-import {Unauthorized} from "./stream.js";
+import {reasonOf, Unauthorized} from "./stream.js";
 import {bytes, count, duration} from "./words.js";
 
 const PAGE = 30;
 const SHOWN = 100_000; // the most characters of a text to show
 const SHOWN_BYTES = 512; // the most bytes to show of a value that is not text
+const WITHIN = 30_000; // milliseconds after which a request has failed
+const JSON_ESCAPE = /\\\\|\\ud[89ab]..\\ud[c-f]..|\\u..../g; // a backslash, a surrogate pair, or one character
+const INVISIBLE = /[\p{C}\p{Z}]/u;
 
-export function browser(node, unauthorized) {
-  let prefix = "";
-  let after = null;
+// Make the page's key browser work. It keeps to the elements that the page has now, so once those have been replaced,
+// a late answer has no effect.
+export function browser(node, onUnauthorized) {
+  const [keys, note, more] = ["keys", "keys-note", "more"].map(byId);
+  let shown = null; // the prefix of the list, when its first page arrived, and where its next page begins
   let asked = 0;
 
-  const attempt = async (work) => {
-    try {
-      await work();
-    } catch (error) {
-      if (error instanceof Unauthorized) unauthorized();
-      else setText(byId("keys-note"), "The node did not answer. Try again.");
-    }
-  };
+  const get = (path) => node.get(path, AbortSignal.timeout(WITHIN));
 
-  async function list(anew) {
+  // Return what to tell the user about a failed request. If the token was refused, also ask for another.
+  function explain(error) {
+    if (error instanceof Unauthorized && keys.isConnected) onUnauthorized();
+    return reasonOf(error);
+  }
+
+  // List the first keys with a prefix or, with `after`, add the next ones. If that fails, the list stays as it is.
+  async function list(prefix, after = null) {
     const number = ++asked;
-    if (anew) {
-      prefix = byId("prefix").value;
-      after = null;
-    }
     const query = new URLSearchParams({prefix, limit: PAGE});
     if (after !== null) query.set("after", after);
-    const response = await node.get(`kv?${query}`);
-    const body = await response.json();
-    if (number !== asked) return;
-    if (!response.ok) {
-      setText(byId("keys-note"), describe(body));
-      return;
+    try {
+      const response = await get(`kv?${query}`);
+      const page = await response.json();
+      if (number === asked) showPage(prefix, page, after === null);
+    } catch (error) {
+      if (number === asked) setText(note, `The keys${under(prefix)} were not listed. ${explain(error)} ${summary()}`);
     }
-    if (anew) byId("keys").replaceChildren();
-    const first = byId("keys").children.length;
-    byId("keys").append(...body.keys.map(row));
-    after = body.next;
-    show(byId("more"), after !== null);
-    const shown = byId("keys").children.length;
-    setText(byId("keys-note"), shown ? `${count(shown)} shown${after === null ? "" : ". More are available"}.` : "No matching keys.");
-    if (!anew) byId("keys").children[first]?.querySelector("button").focus();
+  }
+
+  function showPage(prefix, page, isFirst) {
+    shown = {prefix, at: isFirst ? new Date() : shown.at, next: page.next};
+    const rows = page.keys.map(row);
+    if (isFirst) keys.replaceChildren();
+    keys.append(...rows);
+    show(more, page.next !== null);
+    setText(note, summary() || "No matching keys.");
+    if (!isFirst) rows[0]?.querySelector("button").focus();
+  }
+
+  // Describe the list. The text is empty if there is none.
+  function summary() {
+    if (!keys.children.length) return "";
+    const listed = `${count(keys.children.length)}${under(shown.prefix)} shown, as of ${shown.at.toLocaleTimeString()}.`;
+    return shown.next === null ? listed : `${listed} More are available.`;
   }
 
   function row(key) {
     const button = element("button", {type: "button"}, key === "" ? "(the empty key)" : key);
     button.setAttribute("aria-expanded", "false");
     const made = element("li", {}, button);
-    button.addEventListener("click", () => attempt(async () => {
+    button.addEventListener("click", async () => {
       if (made.children.length > 1) {
         made.lastElementChild.remove();
         button.setAttribute("aria-expanded", "false");
@@ -60,8 +70,13 @@ export function browser(node, unauthorized) {
       const value = element("div", {className: "value"}, element("p", {}, "Loading"));
       made.append(value);
       button.setAttribute("aria-expanded", "true");
-      value.replaceChildren(...(await valueOf(key)));
-    }));
+      try {
+        value.replaceChildren(...(await valueOf(key)));
+      } catch (error) {
+        const why = error.type === "urn:replidict:key-absent" ? "This key no longer exists." : explain(error);
+        value.replaceChildren(element("p", {className: "bad", role: "alert"}, why));
+      }
+    });
     return made;
   }
 
@@ -69,31 +84,28 @@ export function browser(node, unauthorized) {
     if (key === "." || key === "..") {
       return [element("p", {}, "Browsers treat this key as a relative path, so it can't be shown here. Use replidict get instead.")];
     }
-    const response = await node.get(`kv/${encodeURIComponent(key)}`);
-    if (response.status === 404) return [element("p", {}, "This key no longer exists.")];
-    if (!response.ok) return [element("p", {}, describe(await response.json()))];
+    const response = await get(`kv/${encodeURIComponent(key)}`);
     const data = new Uint8Array(await response.arrayBuffer());
     const type = response.headers.get("Content-Type").split(";")[0];
     const [kind, text, whole] = textOf(type, data);
     const facts = [kind, bytes(data.length), `revision ${response.headers.get("ETag").replaceAll('"', "")}`];
+    facts.push(`as of ${new Date().toLocaleTimeString()}`);
     const left = response.headers.get("Expires-In");
     if (left !== null) facts.push(`expires in ${duration(Number(left))}`);
     if (!whole) facts.push("truncated");
-    const shown = element("pre", {tabIndex: 0}, text);
-    shown.setAttribute("aria-label", `value of ${key}`);
-    return [element("p", {}, facts.join(" · ")), shown];
+    const content = element("pre", {tabIndex: 0}, text);
+    content.setAttribute("aria-label", `value of ${key}`);
+    return [element("p", {}, facts.join(" · ")), content];
   }
 
   byId("browse").addEventListener("submit", (event) => {
     event.preventDefault();
-    attempt(() => list(true));
+    list(byId("prefix").value);
   });
-  byId("more").addEventListener("click", () => attempt(() => list(false)));
+  more.addEventListener("click", () => list(shown.prefix, shown.next));
 }
 
-function describe(problem) {
-  return `${problem.title}: ${problem.detail}`;
-}
+const under = (prefix) => (prefix ? ` under "${prefix}"` : "");
 
 function textOf(type, data) {
   if (type === "application/octet-stream") {
@@ -102,6 +114,17 @@ function textOf(type, data) {
     for (let at = 0; at < digits.length; at += 16) lines.push(digits.slice(at, at + 16).join(" "));
     return ["bytes", lines.join("\n"), data.length <= SHOWN_BYTES];
   }
-  const text = new TextDecoder().decode(data);
-  return [type === "application/json" ? "Python value, as JSON" : "string", text.slice(0, SHOWN), text.length <= SHOWN];
+  const isJson = type === "application/json";
+  const decoded = new TextDecoder().decode(data);
+  const text = isJson ? unescaped(decoded) : decoded;
+  return [isJson ? "Python value, as JSON" : "string", text.slice(0, SHOWN), text.length <= SHOWN];
+}
+
+// Replace the \u escapes in JSON with their characters, except for invisible ones, as Python's `repr` does. The JSON is
+// not parsed as a whole, because that would round large numbers.
+function unescaped(json) {
+  return json.replace(JSON_ESCAPE, (escape) => {
+    const character = JSON.parse(`"${escape}"`);
+    return character === "\\" || INVISIBLE.test(character) ? escape : character;
+  });
 }

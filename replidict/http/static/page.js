@@ -8,21 +8,26 @@ import {bytes, count, duration, latency, plural, rate} from "./words.js";
 
 const LATE = 3; // seconds without contact after which a member is highlighted
 const OVERDUE = 60; // seconds after its next time at which a schedule is highlighted
-const NEARLY_FULL = 0.8; // the share of a quota above which it is highlighted
+const NEARLY_FULL = 0.8; // the share of a quota or of the dict's limit above which it is highlighted
+const LITTLE_ROOM = 4 * 2 ** 20; // with less room on the disk than this, in bytes, a large value is refused
 const SHORTEST = 30; // the fewest intervals in a chart, even if the node was just started
 const listed = new Intl.ListFormat("en");
 
 const node = new Node();
+const blank = byId("live").cloneNode(true); // the cards without any data
 let following = new AbortController();
+let isLocked = false; // whether the page waits for the user to enter a token
 let lastHeard = null;
 
 function render(live) {
   const {status} = live;
+  if (lastHeard === null) node.rememberToken();
   lastHeard = new Date();
-  state("live", "live");
+  show(byId("token"), false);
   show(byId("live"), true);
+  setTitle(status.address);
   setText(byId("node"), [status.address ?? "a single node without a network", `replidict ${live.release}`].join(" · "));
-  notice(noticeOf(live));
+  notice(clusterNotice(live), ...roomNotices(live), unreadNotice(live));
   figures(live);
   members(live);
   memberChanges(live);
@@ -34,21 +39,30 @@ function render(live) {
   prefixes(live);
   clients(live);
   elections(live.recent.elections);
+  state("live", "live");
 }
 
+function setTitle(address) {
+  document.title = `${address ?? location.host} · replidict`;
+}
+
+// Show the state of the connection. Unless it is live, the data is greyed out.
 function state(kind, text) {
   byId("state").dataset.state = kind;
   setText(byId("state"), text);
+  byId("live").classList.toggle("old", kind !== "live");
 }
 
-function notice([text, kind]) {
-  byId("notice").className = `notice ${kind}`;
-  setText(byId("notice"), text);
-  show(byId("notice"), text !== "");
+// Show problems at the top of the screen. Each is [text, class], or null.
+function notice(...problems) {
+  const present = problems.filter((problem) => problem !== null);
+  byId("notice").classList.toggle("bad", present.some(([, kind]) => kind === "bad"));
+  setText(byId("notice"), present.map(([text]) => text).join("\n"));
+  show(byId("notice"), present.length > 0);
 }
 
-// Return the most important problem, for the top of the page, as [text, class]. The text is empty if there is none.
-function noticeOf({status, members}) {
+// Return the most important problem of the node or its cluster, if there is one.
+function clusterNotice({status, members}) {
   const all = status.peers.length + 1;
   const reached = status.connected.length + 1;
   if (status.role === "stopped") return ["This node has stopped. See its log for the reason.", "bad"];
@@ -67,6 +81,10 @@ function noticeOf({status, members}) {
     const others = `it can't reach any of the other ${plural(all - 1, "member")}`;
     return [`This node is cut off: ${others}. Its copy may be out of date, and its writes will time out.`, "bad"];
   }
+  if (status.unreachable_leader) {
+    const leader = `it can't reach the leader, ${status.unreachable_leader}`;
+    return [`This node can't write, because ${leader}. Its copy may be out of date.`, "bad"];
+  }
   const votes = (address) => kindOf(address, status, members) === "follower";
   const voters = [status.address, ...status.peers].filter(votes).length;
   const running = [status.address, ...status.connected].filter(votes).length;
@@ -82,7 +100,25 @@ function noticeOf({status, members}) {
     const needed = `${Math.floor(voters / 2) + 1} of the ${plural(voters, "voter")}`;
     return [`This node has no connection to ${listed.format(lost)}. Writes continue as long as ${needed} are up.`, ""];
   }
-  return ["", ""];
+  return null;
+}
+
+// Return the shortages for which writes are refused.
+function roomNotices({status: {dict_bytes: used, max_dict_bytes: most, room_bytes: room}, out_of_memory: outOfMemory}) {
+  const found = [];
+  if (most && used / most > NEARLY_FULL) {
+    const full = `The dict is ${Math.floor((100 * used) / most)}% full. Writes that don't fit are refused.`;
+    found.push(`${full} Delete keys, or give the members more memory or a higher max_dict_bytes.`);
+  }
+  if (room !== null && room < LITTLE_ROOM) {
+    found.push("The disk of this node is full, or nearly so. Delete keys, or make room on it.");
+  }
+  if (outOfMemory) found.push("This node is short of memory, and refuses large values. See its log for what to do.");
+  return found.map((text) => [text, "bad"]);
+}
+
+function unreadNotice({unread}) {
+  return unread.length ? [`The ${listed.format(unread)} can't be read at the moment, and may be missing below.`, ""] : null;
 }
 
 // Return the role that a member has unless it leads. The status is more recent than the list of members, so a standby of
@@ -97,13 +133,13 @@ function figures({status, disk_bytes}) {
   const shown = [
     ["Keys", count(status.keys)],
     ["Dict size", bytes(status.dict_bytes)],
-    ["Dict limit", status.max_dict_bytes ? bytes(status.max_dict_bytes) : "none"],
+    ["Dict limit", status.max_dict_bytes ? bytes(status.max_dict_bytes) : "–"],
     ["Revision", count(status.revision)],
     ["Term", count(status.term)],
     ["Log entries", count(status.log_entries)],
     ["Log size", bytes(status.log_bytes)],
-    ["Disk used", bytes(disk_bytes)],
-    ["Space left", bytes(Math.max(status.room_bytes ?? 0, 0))],
+    ["Disk used", disk_bytes ? bytes(disk_bytes) : "–"], // a connected program has no directory
+    ["Space left", status.room_bytes === null ? "–" : bytes(Math.max(status.room_bytes, 0))],
     ["Leases", count(status.leases)],
     ["Locks held", count(status.locks)],
     ["Watchers", count(status.watchers)],
@@ -122,28 +158,31 @@ function figures({status, disk_bytes}) {
 }
 
 // Show the members. This node's status names the leader, and `known` is the list that the leader gave when it was last
-// asked. It may be empty.
+// asked. It may be empty, or come from an earlier leader, whose figures no longer hold.
 function members({status, members: known}) {
-  const unknown = {voter: true, match_index: null, last_contact: null, round_trip: null, release: null};
+  const unknown = {voter: true, match_index: null, last_contact: null, round_trip: null, release: null, disconnected: []};
   const here = status.address ?? "local";
   const addresses = known.length ? known : [here, ...status.peers].sort().map((address) => ({...unknown, address}));
-  const led = status.leader !== null;
+  const led = known.some((member) => member.is_leader && member.address === status.leader);
   const furthest = Math.max(...addresses.map((member) => member.match_index ?? 0));
   const rows = addresses.map((member) => {
     const {address} = member;
     const leads = address === status.leader;
-    const reached = address === here || status.connected.includes(address);
+    const isConnected = address === here || status.connected.includes(address);
+    const reached = isConnected && !(led && member.disconnected.includes(status.leader));
     const parts = [[address, ""]];
     if (member.zone) parts.push([member.zone, "tag zone"]);
     if (address === here) parts.push(["this node", "tag here"]);
     const role = leads ? ["leader", "tag leads"] : [kindOf(address, status, known), "tag"];
-    const behind = leads ? 0 : member.match_index === null || !led ? null : Math.max(furthest - member.match_index, 0);
+    // Until a member has acknowledged an entry to this leader, its index is 0, however many entries it has.
+    const isKnown = led && member.match_index > 0;
+    const behind = leads ? 0 : isKnown ? furthest - member.match_index : null;
     return [
       {parts},
       role,
       member.release ?? "–",
       behind === null ? "–" : count(behind),
-      contact(member, led, leads, reached),
+      leads && isConnected ? "now" : contact(member, led, isKnown, reached),
       roundTrip(member, led && !leads),
     ];
   });
@@ -162,12 +201,12 @@ function memberChanges({now, status: {member_changes: changes}}) {
   show(byId("changes-card"), changes.length > 0);
 }
 
-function contact({last_contact}, led, leads, reached) {
-  if (!reached) return [last_contact === null || !led ? "unreachable" : `${duration(last_contact)} ago`, "late"];
-  if (leads) return "now";
-  if (last_contact === null || !led) return "–";
-  if (last_contact < 1) return "now";
-  return [`${duration(last_contact)} ago`, last_contact > LATE ? "late" : ""];
+// Return the cell for a member's last contact. Unless its progress is known, the leader may be counting from its election.
+function contact({last_contact: seconds}, led, isKnown, reached) {
+  if (!reached) return [isKnown ? `${duration(seconds)} ago` : "unreachable", "late"];
+  if (seconds === null || !led) return "–";
+  if (seconds < 1) return "now";
+  return [isKnown ? `${duration(seconds)} ago` : "no answer", seconds > LATE ? "late" : ""];
 }
 
 function roundTrip({round_trip: seconds}, follows) {
@@ -205,7 +244,7 @@ function charts({runs_node: runsNode, recent: {interval, intervals, known, count
   });
 }
 
-function locks({locks: held, status, now}) {
+function locks({locks: held, status, now, unread}) {
   const rows = held.map((lock) => {
     const age = duration(Math.max(now - lock.since, 0));
     return [lock.name, lock.holder, lock.info || "–", age, lock.waiters ? count(lock.waiters) : "–"];
@@ -213,6 +252,8 @@ function locks({locks: held, status, now}) {
   fillTable(byId("locks"), rows);
   show(byId("locks"), rows.length > 0);
   show(byId("locks-none"), rows.length === 0);
+  const none = status.locks ? "The locks that are held are not visible here." : "No locks are held.";
+  setText(byId("locks-none"), unread.includes("locks") ? "The locks can't be read at the moment." : none);
   setText(byId("locks-count"), status.locks > rows.length ? `${rows.length} of ${count(status.locks)}` : "");
 }
 
@@ -225,20 +266,22 @@ function queues({queues: shown, queue_count: total}) {
   setText(byId("queues-count"), total > rows.length ? `the first ${rows.length} of ${count(total)}` : "");
 }
 
-function schedules({schedules: shown, now}) {
+function schedules({schedules: shown, schedule_count: total, now}) {
   const time = (text) => (text === null ? "–" : new Date(text).toLocaleString());
   const rows = shown.map(({prefix, name, when, last, next}) => {
     const isOverdue = now - Date.parse(next) / 1000 > OVERDUE;
     return [prefix, name, when, time(last), isOverdue ? [`${time(next)}, overdue`, "late"] : time(next)];
   });
   fillTable(byId("schedules"), rows);
-  show(byId("schedules-card"), rows.length > 0);
+  show(byId("schedules-card"), total !== 0);
+  const part = total > rows.length ? `${rows.length} of ${count(total)} ·` : "";
+  setText(byId("schedules-count"), total === null ? "not of all queues ·" : part);
 }
 
 function failedJobs({failed_jobs: shown, failed_job_count: total}) {
   const rows = shown.map((job) => [job.prefix, String(job.number), count(job.attempts), [job.error || "–", "error"]]);
   fillTable(byId("failed"), rows);
-  show(byId("failed-card"), rows.length > 0);
+  show(byId("failed-card"), total > 0);
   setText(byId("failed-count"), total > rows.length ? `${rows.length} of ${count(total)}` : "");
 }
 
@@ -287,47 +330,65 @@ function elections(seen) {
   });
 }
 
-function lost() {
-  state("lost", "not connected");
-  const since = lastHeard === null ? "" : ` Last updated at ${lastHeard.toLocaleTimeString()}.`;
-  notice([`Can't reach the node. Retrying every second.${since}`, "bad"]);
+// Say that the data, if there is any, is no longer current.
+function notLive(kind, text, reason) {
+  state(kind, text);
+  const age = lastHeard === null ? null : [`The data below is from ${lastHeard.toLocaleString()}.`, ""];
+  notice(reason ? [`${reason} Retrying every second.`, "bad"] : null, age);
 }
 
+// Remove all data from the page, including the keys and values in the key browser.
+function clear() {
+  lastHeard = null;
+  byId("live").replaceWith(blank.cloneNode(true));
+  browser(node, askForToken);
+  setText(byId("node"), "");
+  setTitle(null);
+}
+
+// Show the form for a token, and nothing of what the previous token could see.
 function askForToken() {
-  state("opening", "locked");
-  show(byId("live"), false);
+  following.abort();
+  isLocked = true;
+  clear();
+  notLive("opening", "locked");
   show(byId("token"), true);
-  show(byId("token-problem"), node.hasToken);
-  node.token = null;
+  show(byId("token-problem"), node.token !== null);
+  node.forgetToken();
   byId("token-text").focus();
 }
 
 async function follow() {
   following.abort();
   following = new AbortController();
+  notLive("opening", "connecting");
   try {
-    await node.follow("live", render, lost, following.signal);
+    await node.follow("live", render, (reason) => notLive("lost", "not connected", reason), following.signal);
   } catch (error) {
     if (!(error instanceof Unauthorized)) throw error;
     askForToken();
   }
 }
 
+// The form stays until the node has accepted the token.
 byId("token").addEventListener("submit", (event) => {
   event.preventDefault();
   node.token = byId("token-text").value.trim();
   byId("token-text").value = "";
-  show(byId("token"), false);
-  state("opening", "connecting");
+  show(byId("token-problem"), false);
+  isLocked = false;
   follow();
 });
 
 // Disconnect while the page is hidden.
 document.addEventListener("visibilitychange", () => {
-  if (document.hidden) following.abort();
-  else if (byId("token").hidden) follow();
+  if (isLocked) return;
+  if (document.hidden) {
+    following.abort();
+    notLive("opening", "paused");
+  } else follow();
 });
 
-browser(node, askForToken);
-if (document.documentElement.dataset.token === "yes" && !node.hasToken) askForToken();
+clear();
+if (document.documentElement.dataset.token === "yes" && node.token === null) askForToken();
 else follow();

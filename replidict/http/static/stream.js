@@ -7,55 +7,84 @@ const KEPT = `replidict token of ${location.host}${location.pathname}`;
 
 export class Unauthorized extends Error {}
 
+// An answer with an error status. `type` is that of the problem, if the answer came from the node and not from a proxy.
+class Refused extends Error {
+  constructor(response, {type, title, detail}) {
+    super(title && detail ? `${title}: ${detail}` : `The server answered with status ${response.status}`);
+    this.type = type;
+  }
+}
+
+// Return a sentence that says why a request has failed.
+export const reasonOf = (error) => (error instanceof Refused ? `${error.message}.` : "Can't reach the node.");
+
+// Return the result of `use(sessionStorage)`, or null if the browser blocks that storage.
+function withStorage(use) {
+  try {
+    return use(sessionStorage);
+  } catch {
+    return null;
+  }
+}
+
 export class Node {
-  #token = sessionStorage.getItem(KEPT);
+  token = withStorage((storage) => storage.getItem(KEPT));
 
-  get hasToken() {
-    return this.#token !== null;
+  // Keep the token until the tab is closed.
+  rememberToken() {
+    if (this.token !== null) withStorage((storage) => storage.setItem(KEPT, this.token));
   }
 
-  set token(text) {
-    this.#token = text;
-    if (text === null) sessionStorage.removeItem(KEPT);
-    else sessionStorage.setItem(KEPT, text);
+  forgetToken() {
+    this.token = null;
+    withStorage((storage) => storage.removeItem(KEPT));
   }
 
+  // Return a successful response. Throws `Unauthorized`, or an error for `reasonOf`.
   async get(path, signal) {
-    const headers = this.#token === null ? {} : {Authorization: `Bearer ${this.#token}`};
+    const headers = this.token === null ? {} : {Authorization: bearer(this.token)};
     const response = await fetch(path, {headers, signal, cache: "no-store", redirect: "error"});
     if (response.status === 401) throw new Unauthorized();
+    if (!response.ok) throw new Refused(response, await response.json().catch(() => ({})));
     return response;
   }
 
-  // Call `onEvent` with each event, and `onLost` when the stream ends or can't be opened. Then connect again, until
-  // `signal` is aborted. Throws `Unauthorized`.
+  // Call `onEvent` with each event, and `onLost` with the reason when the stream ends or can't be opened. Then connect
+  // again, until `signal` is aborted. Throws `Unauthorized`.
   async follow(path, onEvent, onLost, signal) {
     while (!signal.aborted) {
-      const given = new AbortController();
-      const end = () => given.abort();
-      signal.addEventListener("abort", end);
-      let silence = setTimeout(end, SILENCE);
+      const attempt = new AbortController();
+      // Go by the time of day, because timers stand still while the computer sleeps.
+      let heardAt = Date.now();
+      const watchdog = setInterval(() => Date.now() - heardAt > SILENCE && attempt.abort(), AGAIN);
+      let failure = null;
       try {
-        const response = await this.get(path, given.signal);
-        if (response.ok) {
-          for await (const data of events(response.body)) {
-            clearTimeout(silence);
-            silence = setTimeout(end, SILENCE);
-            onEvent(JSON.parse(data));
-          }
+        const response = await this.get(path, AbortSignal.any([signal, attempt.signal]));
+        for await (const data of events(response.body)) {
+          if (signal.aborted) return;
+          heardAt = Date.now();
+          onEvent(JSON.parse(data));
         }
       } catch (error) {
-        if (error instanceof Unauthorized) throw error;
+        failure = error;
       } finally {
-        clearTimeout(silence);
-        signal.removeEventListener("abort", end);
-        given.abort();
+        clearInterval(watchdog);
+        attempt.abort();
       }
       if (signal.aborted) return;
-      onLost();
+      if (failure instanceof Unauthorized) throw failure;
+      onLost(reasonOf(failure));
       await new Promise((resolve) => setTimeout(resolve, AGAIN));
     }
   }
+}
+
+// Return the header for a token. A header consists of bytes, which the node reads as UTF-8. It can't contain a control
+// character, so such a token is wrong.
+function bearer(token) {
+  if (/\p{Cc}/u.test(token)) throw new Unauthorized();
+  const utf8 = Array.from(new TextEncoder().encode(token), (byte) => String.fromCharCode(byte));
+  return `Bearer ${utf8.join("")}`;
 }
 
 async function* events(body) {
