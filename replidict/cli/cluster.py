@@ -178,12 +178,14 @@ def _print_members(node: Status, answer: msg.MembersAnswer) -> None:
 
 def _member_row(member: Member, with_zone: bool) -> list[object]:
     non_voter = "standby" if member.standby else "learner"
+    # Until a member has acknowledged an entry to this leader, its index is 0, and its silence may be older than shown.
+    at_least = "" if member.match_index else "at least "
     row: list[object] = [
         member.address,
         "voter" if member.voter else non_voter,
         "leader" if member.is_leader else "",
-        member.match_index,
-        None if member.last_contact is None else f"{member.last_contact:.1f} s ago",
+        member.match_index or None,
+        None if member.last_contact is None else f"{at_least}{member.last_contact:.1f} s ago",
         None if member.round_trip is None else f"{member.round_trip * 1e3:.1f} ms",
         member.release,
     ]

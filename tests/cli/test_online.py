@@ -56,6 +56,7 @@ from tests.support.clusters import (
     without_a_quorum,
 )
 from tests.support.command import run, stdout_of
+from tests.support.internals import runner_of
 from tests.support.platforms import needs_full_device
 from tests.support.serving import COMMAND, environment
 from tests.support.values import exactly_equal, values
@@ -405,6 +406,16 @@ def test_members_names_a_link_that_was_slow(nodes: list[Dict], monkeypatch: pyte
         return line in stdout_of(follower, "members")
 
     wait_until(is_named, "the follower is named")
+
+
+def test_members_does_not_guess_what_a_new_leader_can_not_know(tmp_path):
+    """A new leader knows neither how much of the log its predecessor has, nor when that was last heard."""
+    with cluster(tmp_path) as nodes:
+        old_leader = steady_leader(nodes)
+        address = old_leader.status().address
+        runner_of(old_leader).close(farewell=False)
+        new_leader = leader_of([node for node in nodes if node is not old_leader])
+        assert re.search(rf"{address} +voter +- +at least ", stdout_of(new_leader, "members"))
 
 
 def test_a_node_removes_itself(tmp_path: Path) -> None:
