@@ -219,7 +219,8 @@ class ReplidictBackend(KeyValueStoreBackend):
             )
             return
         pending = {self.get_key_for_task(each): each for each in task_ids}
-        with closing(StateWait(self._cluster, pending, timeout, interval or 0.5, on_interval).states()) as values:
+        wait = StateWait(self._cluster, pending, timeout, interval or 0.5, on_interval, on_message is not None)
+        with closing(wait.states()) as values:
             for key, value in values:
                 meta = self.decode_result(value)
                 if on_message is not None:

@@ -35,9 +35,11 @@ class StateWait:
         timeout: float | None,
         interval: float,
         on_interval: Callable[[], object] | None,
+        has_on_message: bool,
     ) -> None:
         self._cluster = cluster
         self._keys = keys
+        self._has_on_message = has_on_message
         self._interval = interval
         self._on_interval = on_interval
         self._deadline = time.monotonic() + (inf if timeout is None else timeout)
@@ -75,10 +77,14 @@ class StateWait:
         seconds = min(max(self._deadline - time.monotonic(), READ_WITHIN), OUTAGE_MAX)
         # Unless the read is linearizable, it or the watches after it may show a result that has been forgotten.
         revision, current = Lookup(d, linearizable=True, timeout=seconds).keys_with_revision(list(self._keys))
-        for key, stored in current.items():
-            yield key, stored.revision, stored.value()
+        unreported = ((key, stored.revision, stored.value()) for key, stored in current.items())
+        # A finished task needs no watch. But if the program's own code runs after a state, the watches must be open by
+        # then: it may take so long that the history drops the next states.
+        if len(self._keys) == 1 and not self._has_on_message:
+            yield from unreported
         with ExitStack() as stack:
             watches = [stack.enter_context(closing(watch)) for watch in self._open_watches(d, after=revision)]
+            yield from unreported
             while self._keys:
                 self._woken.clear()
                 for watch in watches:

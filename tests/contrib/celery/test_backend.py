@@ -155,7 +155,9 @@ def test_get_of_a_finished_task_sends_one_query(app, monkeypatch):
 
 @pytest.mark.parametrize("history_entries", [100, 2], ids=["history kept", "history lost"])
 @pytest.mark.parametrize("way", ["without a copy", "with a copy of the results", "with a full copy", "with a token"])
-def test_get_sees_a_result_that_comes_between_its_read_and_its_watch(node, url, token_url, way, history_entries):
+def test_get_sees_a_result_that_comes_between_its_read_and_its_watch(
+    node, url, token_url, way, history_entries, monkeypatch
+):
     """The watch begins where the read has ended. If the changes since then are gone, `get` reads again."""
     urls = {
         "without a copy": url,
@@ -166,14 +168,38 @@ def test_get_sees_a_result_that_comes_between_its_read_and_its_watch(node, url, 
     app = app_for(urls[way])
     app.backend.store_result("task", 0, "PROGRESS")
 
-    def finish_the_task(meta):
+    decode_result = app.backend.decode_result
+
+    def finish_the_task(value):
+        meta = decode_result(value)
         if meta["status"] == "PROGRESS":
             app.backend.mark_as_done("task", 1)
             for number in range(10):
                 node["other"] = number
             app.backend._cluster.open().barrier()
+        return meta
 
-    assert app.AsyncResult("task").get(TIMEOUT, interval=3600, on_message=finish_the_task) == 1
+    monkeypatch.setattr(app.backend, "decode_result", finish_the_task)
+    assert app.AsyncResult("task").get(TIMEOUT, interval=3600) == 1
+
+
+@pytest.mark.parametrize("history_entries", [20])
+def test_a_slow_callback_misses_no_state_in_a_busy_dict(node, app, history_entries):
+    """Its watch is open while it runs, so the writes to other keys can't push its own out of the history."""
+    app.backend.store_result("task", 0, "PROGRESS")
+    seen = []
+
+    def on_message(meta):
+        seen.append(meta["result"])
+        if seen == [0]:
+            app.backend.store_result("task", 1, "PROGRESS")
+            app.backend.mark_as_done("task", 2)
+            app.backend._cluster.open().barrier()
+            for number in range(5 * history_entries):
+                node["other"] = number
+
+    app.AsyncResult("task").get(TIMEOUT, on_message=on_message)
+    assert seen == [0, 1, 2]
 
 
 def test_waiting_is_not_for_errors_that_stay(url, tmp_path):
