@@ -71,6 +71,6 @@ class FirstMajority:
             return None
         argument = "discover= (--discover)" if self._settings.voter_count else "peers= (--peer)"
         return (
-            f"more nodes, because its dict was restored or recovered, and takes no write until {needed} nodes vote. "
+            f"more nodes, because its dict was restored or recovered, and takes no write until {needed} nodes have it. "
             f"Start the others with empty directories. To run the restored node alone, start it without {argument}"
         )

@@ -141,7 +141,7 @@ def test_a_recovery_is_undone(machines):
         machine.crash()
     a.paste(RECOVER, 3, answer="y")
     wait_for_output(a, "replidict get hello", "world")
-    assert "takes no write until 2 nodes vote" in a.run("replidict status")
+    assert "takes no write until 2 nodes have it" in a.run("replidict status")
     a.run(f"systemctl stop replidict; sed -i.unit 's/--discover.*//' {a.home}/service; systemctl start replidict")
     wait_for_output(a, "replidict get hello", "world")
     a.run(f"replidict set hello recovered && mv {a.home}/service.unit {a.home}/service")
