@@ -222,7 +222,7 @@ def test_each_example_knows_the_storage() -> None:
     itself."""
     page = (Path(__file__).parents[2] / "docs/guides/rate-limits.md").read_text()
     examples = [each for each in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "replidict:" in each]
-    assert examples and all("import replidict.contrib.limits" in each for each in examples)
+    assert len(examples) == 3 and all("import replidict.contrib.limits" in each for each in examples)
 
 
 def test_storages_of_a_directory_share_a_dict(tmp_path: Path) -> None:
