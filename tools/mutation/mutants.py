@@ -1,4 +1,7 @@
-"""Lists the mutants of a file, and puts them, or probes for them, into the functions of this process."""
+"""Lists the mutants of a file, and puts them, or probes for them, into the functions of this process.
+
+A mutant forces a condition, drops an operand, a filter or a call, moves a boundary or deletes a statement.
+"""
 
 import ast
 import builtins
