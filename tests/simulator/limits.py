@@ -23,6 +23,7 @@ CHOICES: list[tuple[ModuleType, str, tuple[float, ...]]] = [
     (state_table, "WHOLE_BYTES", (1, 4 << 20)),
     (journal, "LARGE_KEYS", (1, 5, 10_000)),
     (journal, "DUE_SHARE", (0.5, 4)),
+    (journal, "LEAST_DUE_ROWS", (0,)),
     (journal, "MERGE_ROWS", (1, 256)),
     (large_values, "LARGE_BYTES", (255, 300, 1_000, 16 << 10)),
     (log, "COMPACT_STEP", (1, 7, 5_000)),

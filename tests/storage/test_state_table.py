@@ -118,6 +118,7 @@ def test_a_step_that_leaves_changes_behind_stores_the_right_digest(one: Rig, mon
         monkeypatch.setattr(state_table, name, value)
     monkeypatch.setattr(journal, "LARGE_KEYS", 5)
     monkeypatch.setattr(journal, "DUE_SHARE", 4)
+    monkeypatch.setattr(journal, "LEAST_DUE_ROWS", 0)
     rng = random.Random(0)
     store = raise_feature_level(one, 7).store
     store.file.space.fits = lambda pages: rng.random() < 0.7

@@ -75,6 +75,7 @@ class Large(Story):
         return [self.die_in_a_merge, self.after_a_kill]
 
     def _overwrite(self, d: Dict) -> None:
+        journal.LEAST_DUE_ROWS = 0  # fewer writes then lead to a merge; each act has a process of its own
         self.write_together(d, random.sample(self.KEYS, 250), ttl=3600)
 
     def die_in_a_merge(self) -> Iterator[str]:
