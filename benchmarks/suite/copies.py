@@ -1,7 +1,7 @@
 """Connected programs that copy only some keys, or none: what they save, and what a read through the node costs.
 
-Idle clients run in processes of 100, which compete with the nodes for the CPU. For the scan, the nodes don't sync to
-disk, because a single sync can take hundreds of milliseconds, with or without a scan.
+For the scan, the nodes don't sync to disk, because a single sync can take hundreds of milliseconds, with or without a
+scan.
 """
 
 import signal
@@ -12,7 +12,7 @@ from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.clusters import Cluster, Member, address_of, connected
 from benchmarks.harness.settings import Measured, Settings, complaints, in_microseconds, latency
 from benchmarks.reports.results import Note, Row
-from benchmarks.support.processes import Child, cpu_seconds
+from benchmarks.support.processes import Child
 
 FULL = "replidict, full copy"
 PART = "replidict, one prefix"
@@ -22,9 +22,6 @@ COPIES: dict[str, Any] = {FULL: True, PART: "key-00000", NONE: False}
 
 OTHERS = 10_000_000
 """The number of the first key that no partial copy has."""
-
-CLIENTS_PER_PROCESS = 100
-"""Each idle client has a thread, and many more would mostly wait for the GIL."""
 
 
 def reads(settings: Settings, name: str, client: Child, place: str) -> Measured:
@@ -64,22 +61,6 @@ def idle(settings: Settings, cluster: Cluster) -> Measured:
                 {"case": "idle while other keys are written"},
                 {"CPU us": (client.call("cpu_seconds") - before[name]) / writes * 1e6},
             )
-
-
-def crowded(settings: Settings, cluster: Cluster) -> Measured:
-    """Measure the leader's writes beside idle clients without a copy, which are all connected to the leader."""
-    leader = cluster.at("leader")
-    address = address_of(leader)
-    for count in settings.pick((0, 200, 1000, 200, 0), (0, 10)):  # forth and back, in case the machine's speed drifts
-        with ExitStack() as stack:
-            for _ in range(-(-count // CLIENTS_PER_PROCESS)):
-                process = stack.enter_context(connected(address, copy=False))
-                process.call("connect_more", addresses=[address], total=min(count, CLIENTS_PER_PROCESS), copy=False)
-            before = cpu_seconds(cluster.leader().node_pid)
-            found = leader.call("writes", threads=1, seconds=settings.pick(2.0, 0.2))
-            cpu = (cpu_seconds(cluster.leader().node_pid) - before) / max(found["count"], 1)
-            yield Row(NONE, {"case": f"write beside {count} clients"}, latency(found) | {"CPU us": cpu * 1e6})
-            yield from complaints(f"{count} clients", found)
 
 
 def connecting(node: Member, case: str) -> Measured:
@@ -132,7 +113,7 @@ def measure(settings: Settings) -> Measured:
                 yield from reads(settings, "etcd", cluster.at(place), place)
     with settings.cluster(pinned=True) as cluster:
         cluster.at("leader").call("fill")
-        for part in (used, idle, crowded):
+        for part in (used, idle):
             yield from part(settings, cluster)
     with settings.cluster(pinned=True, options={"durability": "process"}) as cluster:  # a slow sync would hide a stall
         half = settings.pick(500_000, 5000)
@@ -142,7 +123,6 @@ def measure(settings: Settings) -> Measured:
         load(cluster, OTHERS + half, half)
         yield from scanning(cluster)
     yield Note("idle: CPU us is the time that the client's process uses, for each write of another key")
-    yield Note("beside clients: CPU us is the time of the leader for each write")
     yield Note("suspended scan: memory MiB is by how much the leader's memory has grown")
 
 
