@@ -13,8 +13,7 @@ from itertools import pairwise
 from time import perf_counter, process_time, sleep
 from typing import Any
 
-from benchmarks.support.measure import mean_microseconds, run_paced, run_threads, summary
-from benchmarks.systems.clients import open_store
+from benchmarks.support.measure import ONE_PASS, mean_microseconds, run_paced, run_threads, summary
 from benchmarks.systems.store import Store, Value
 
 SAMPLE = 4096
@@ -69,17 +68,10 @@ class Jobs:
         self._loops = 0
         self._following = threading.Event()
         self._watches: list[Any] = []
-        self._clients = [store]
         self._random = random.Random(0)
 
     def status(self) -> dict[str, Any]:
         return {**self._store.status(), "rss": resident_bytes()}
-
-    def connect_more(self, *, addresses: list[str], total: int, copy: bool = True) -> None:
-        """Connect to these nodes in turn, until this process has `total` clients."""
-        while len(self._clients) < total:
-            address = addresses[len(self._clients) % len(addresses)]
-            self._clients.append(open_store("replidict", {"connect": address, "copy": copy}))
 
     def cpu_seconds(self) -> float:
         return process_time()
@@ -95,17 +87,19 @@ class Jobs:
         self,
         *,
         threads: int,
-        seconds: float,
+        seconds: float = ONE_PASS,
+        count: int = 0,
         kind: str = "bytes",
         value_bytes: int = 100,
         keys: int = 1000,
         pipelined: bool = False,
     ) -> dict[str, Any]:
-        """Write to random keys out of `keys`, from several threads. If `pipelined`, one thread keeps as many writes in
-        flight instead."""
+        """Write to random keys out of `keys`, from several threads, either for `seconds` or `count` times. If
+        `pipelined`, one thread keeps as many writes in flight instead."""
         store: Any = self._store  # not every system can pipeline
         value = value_of(kind, value_bytes)
-        count = min(int(seconds * MOST_WRITES_PER_SECOND), 5 * keys)  # five draws per key miss under 1% of the keys
+        if not count:
+            count = min(int(seconds * MOST_WRITES_PER_SECOND), 5 * keys)  # five draws per key miss under 1% of the keys
         drawn = self._draw(keys, max(count, threads))
         if pipelined:
             return dict(store.pipelined_writes(drawn, value, threads, seconds))

@@ -56,7 +56,7 @@ def one_round(settings: Settings, single: Cluster, cluster: Cluster) -> Measured
             yield writes(settings, f"{name}, from a connected program", program, seconds)
     leader = cluster.at("leader")
     if workload.threads > 1:
-        longer = settings.pick(1.5, 0.1)  # so that it includes the work that a node defers
+        longer = settings.pick(1.5, 0.1)  # includes steps of the state table, but rarely a merge of its journal
         yield writes(settings, f"{name}, {workload.threads} threads on the leader", leader, longer, workload.threads)
 
     record_keys = min(workload.keys, RECORD_KEYS)

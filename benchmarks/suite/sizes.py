@@ -2,14 +2,15 @@
 
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.settings import Measured, Settings, complaints, latency
+from benchmarks.harness.workload import WRITES_PER_MERGE
 from benchmarks.reports.results import Caveat, Note, Row
 from benchmarks.systems import etcd
+from replidict.storage.state.journal import LARGE_KEYS
 
 WRITERS = 64
 
-SECONDS = {1_000: 5.0, 5_000: 5.0, 30_000: 5.0, 200_000: 25.0}
-"""How long each size is measured. The journal is merged after writes to half of the keys, which takes longer in
-a larger dict."""
+SECONDS = {1_000: 5.0, 5_000: 5.0, 30_000: 25.0, 200_000: 25.0}
+"""How long each size is measured. A dict that has a journal takes longer, so that a round includes about two merges."""
 
 
 def measure(settings: Settings) -> Measured:
@@ -24,7 +25,7 @@ def measure(settings: Settings) -> Measured:
                 found = leader.call("writes", threads=WRITERS, seconds=seconds, keys=keys, pipelined=pipelined)
             yield Row(name, {"keys": keys}, latency(found))
             yield from complaints(name, found)
-            if system == "replidict" and found["count"] < keys * 2 / 3:
+            if system == "replidict" and keys >= LARGE_KEYS and found["count"] < WRITES_PER_MERGE:
                 yield Caveat(f"with {keys:,} keys, a round made too few writes to include a whole merge of the journal")
     yield Note(f"three nodes, values of 100 bytes, {WRITERS} writes in flight on the leader")
 

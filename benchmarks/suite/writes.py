@@ -7,7 +7,7 @@ from typing import Any
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.clusters import Cluster
 from benchmarks.harness.settings import Measured, Settings, clients_of, complaints, latency, with_batching
-from benchmarks.harness.workload import HEADLINE_KEYS
+from benchmarks.harness.workload import HEADLINE_KEYS, WRITES_PER_MERGE
 from benchmarks.reports.results import ANY, Note, Row
 from benchmarks.systems import disk, etcd, pysyncobj
 from benchmarks.systems.bare_replication import replicated
@@ -23,14 +23,22 @@ def warm_up(settings: Settings, cluster: Cluster, place: str) -> None:
     cluster.at(place).call("writes", threads=1, seconds=settings.pick(0.3, 0.1), keys=key_count(settings))
 
 
+def length_of_round(settings: Settings, system: str, threads: int) -> dict[str, float]:
+    """Return the `count` of writes or the `seconds` for one case. A round of replidict includes its share of merges,
+    except with one thread: that would take minutes, of which the merge is under one percent."""
+    if system == "replidict" and threads > 1 and not settings.quick:
+        return {"count": WRITES_PER_MERGE}
+    return {"seconds": settings.pick(2.0 if threads == 64 else 1.0, 0.2)}
+
+
 def one_case(
     settings: Settings, cluster: Cluster, name: str, place: str, threads: int, write: str = "plain", **arguments: Any
 ) -> Measured:
     """Measure one row. `write` says what is special about it, and `arguments` go to the job."""
     client = cluster.at(place)
     before = cluster.cpu_seconds()
-    seconds = settings.pick(2.0 if threads == 64 else 1.0, 0.2)  # from 7,500/s on, that includes a merge
-    found = client.call("writes", threads=threads, seconds=seconds, keys=key_count(settings), **arguments)
+    length = length_of_round(settings, cluster.system, threads)
+    found = client.call("writes", threads=threads, keys=key_count(settings), **length, **arguments)
     figures = latency(found)
     if found["count"]:
         figures["CPU us"] = (cluster.cpu_seconds() - before) / found["count"] * 1e6

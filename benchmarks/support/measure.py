@@ -10,6 +10,9 @@ from typing import Any
 
 type Operation = Callable[[str], object]
 
+ONE_PASS = math.inf
+"""In place of a number of seconds: a loop ends when it has used each of its keys once."""
+
 MOST_ERRORS = 100
 """A thread gives up after more errors than this, because its figures would mean nothing."""
 
@@ -34,7 +37,8 @@ def summary(latencies: list[float], seconds: float) -> dict[str, float]:
 
 
 def run_threads(operation: Operation, keys: Sequence[Sequence[str]], seconds: float) -> dict[str, Any]:
-    """Call the operation for `seconds`, but at least once, in one thread for each list of keys."""
+    """Call the operation for `seconds`, but at least once, in one thread for each list of keys. With `ONE_PASS`, call
+    it once for each key."""
     together = threading.Barrier(len(keys) + 1)
     records = [array("d") for _ in keys]
     ends = [0.0] * len(keys)
@@ -45,7 +49,7 @@ def run_threads(operation: Operation, keys: Sequence[Sequence[str]], seconds: fl
         failures = 0
         together.wait()
         deadline = perf_counter() + seconds
-        for key in cycle(keys[number]):
+        for key in keys[number] if seconds == ONE_PASS else cycle(keys[number]):
             before = perf_counter()
             if (before >= deadline and (records[number] or failures)) or failures > MOST_ERRORS:
                 break
@@ -56,7 +60,7 @@ def run_threads(operation: Operation, keys: Sequence[Sequence[str]], seconds: fl
                 errors.append(f"{type(error).__name__}: {error}")
             else:
                 record(perf_counter() - before)
-        ends[number] = before
+        ends[number] = perf_counter()
 
     threads = [
         threading.Thread(target=loop, args=(number,), name=f"client {number}", daemon=True)
@@ -73,9 +77,9 @@ def run_threads(operation: Operation, keys: Sequence[Sequence[str]], seconds: fl
 
 
 def cycle_for[T](items: Sequence[T], seconds: float) -> Iterator[T]:
-    """Yield the items over and over for `seconds`, but at least one."""
+    """Yield the items over and over for `seconds`, but at least one. With `ONE_PASS`, yield each once."""
     deadline = perf_counter() + seconds
-    for item in cycle(items):
+    for item in items if seconds == ONE_PASS else cycle(items):
         yield item
         if perf_counter() >= deadline:
             return

@@ -22,12 +22,13 @@ from benchmarks.harness.settings import Settings
 from benchmarks.reports import machine, page
 from benchmarks.reports.results import ANY, Result, Row, load, medians
 from benchmarks.reports.terminal import plain
-from benchmarks.suite import BENCHMARKS, calls, counters, indexes, latency
+from benchmarks.suite import BENCHMARKS, calls, counters, indexes, latency, writes
 from benchmarks.suite.latency import timed
 from benchmarks.suite.locks import between
-from benchmarks.support.measure import percentile, run_threads
+from benchmarks.support.measure import cycle_for, percentile, run_threads
 from benchmarks.support.processes import Failed
 from benchmarks.systems import etcd, hashicorp
+from replidict.storage.state.journal import LEAST_DUE_ROWS
 from tests.support.platforms import needs_linux
 from tests.support.storage import copy_node_files, open_rig
 
@@ -158,6 +159,17 @@ def test_pipelined_writes_reach_the_whole_dict() -> None:
     """Otherwise etcd would be measured on fewer keys than replidict."""
     store = SimpleNamespace(pipelined_writes=lambda keys, *_: {"different keys": len(set(keys))})
     assert Jobs(store).writes(threads=64, seconds=5, keys=30_000, pipelined=True)["different keys"] > 29_000
+
+
+@pytest.mark.parametrize("pipelined", [False, True])
+def test_a_round_of_writes_includes_a_merge(pipelined: bool, tmp_path: Path) -> None:
+    """Otherwise it would flatter replidict. However slow the machine is, the round makes all of its writes."""
+    length = writes.length_of_round(Settings(tmp_path, quick=False, peers=()), "replidict", threads=64)
+    assert LEAST_DUE_ROWS < length["count"] < 1.1 * LEAST_DUE_ROWS
+    store = SimpleNamespace(
+        set=lambda *_: None, pipelined_writes=lambda keys, _, __, seconds: {"count": len([*cycle_for(keys, seconds)])}
+    )
+    assert Jobs(store).writes(threads=3, count=100, pipelined=pipelined)["count"] == 100
 
 
 def test_failed_writes_give_no_latency() -> None:
