@@ -185,6 +185,7 @@ class CopyThread(OwnThread):
         copy = self._copy
         waker = self._waker
         gil = copy.gil
+        reads = copy.reads
         poll = copy.consensus.poller.poll
         next_directory_check = -inf
         while not self.stopping:
@@ -205,6 +206,8 @@ class CopyThread(OwnThread):
                 if gil.is_busy:  # other threads hog the GIL, so report new calls before this step has to wait for it
                     self._note_calls()
                 copy.step()
+            elif reads.new or reads.confirmed:
+                copy.step_reads()
             if waker.woken:
                 waker.drain()  # only now, so that the system call delays no write
 

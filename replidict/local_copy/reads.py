@@ -131,9 +131,9 @@ class Reads:
         """Set by each read, and reset by `DictCopy.has_new_calls`."""
         self._failure: ReplidictError | None = None
 
-    def submit(self, read: Read) -> None:
+    def submit(self, read: Read, *, wake: bool = True) -> None:
         """Queue a read. Its `done` is called as soon as the read may continue on this copy. Raises the error that
-        stopped the node."""
+        stopped the node. The node's own thread needs no `wake`, because it looks for reads before it sleeps."""
         self.new.append(read)
         # Check after queueing, because `stop` sets `_failure` before it fails the queued reads.
         if self._failure is not None:
@@ -141,7 +141,8 @@ class Reads:
                 self.new.remove(read)
             raise_copy(self._failure)
         self.called = True
-        self._wake()
+        if wake:
+            self._wake()
 
     @property
     def waiting(self) -> bool:

@@ -4,6 +4,8 @@ from itertools import pairwise
 from math import inf
 from unittest import mock
 
+import pytest
+
 from replidict.local_copy import loop
 
 
@@ -27,3 +29,15 @@ def test_the_directory_is_checked_each_second_while_no_timer_is_due(monkeypatch)
     thread = loop.CopyThread(copy, loop.Waker(), mock.Mock(), mock.Mock(), check=lambda: checked_at.append(now))
     thread._step_until_stopped()
     assert {later - earlier for earlier, later in pairwise(checked_at)} == {loop.CHECK_EVERY}
+
+
+@pytest.mark.parametrize(("new", "confirmed"), [(["read"], []), ([], ["read"])])
+def test_a_read_advances_although_no_step_is_due(new, confirmed):
+    """A message may bring a read, or its confirmation, without asking for a step."""
+    copy = mock.Mock(gil=mock.Mock(restore_at=inf, due=inf, is_busy=False), idle_until=lambda: inf)
+    copy.is_due.return_value = False
+    copy.reads = mock.Mock(new=new, confirmed=confirmed)
+    thread = loop.CopyThread(copy, loop.Waker(), mock.Mock(), mock.Mock(), check=mock.Mock())
+    copy.consensus.poller.poll = lambda seconds: setattr(thread, "stopping", True)
+    thread._step_until_stopped()
+    assert copy.step_reads.called and not copy.step.called

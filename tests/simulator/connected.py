@@ -203,8 +203,9 @@ class Listeners:
         node = machine.node
 
         def run(function: Callable[[], None]) -> None:
+            """As with a real socket, the node takes a step afterwards only if the function asks for one."""
             if node is not None and machine.node is node:
-                node.call(function)
+                machine.run_in_step(function)
 
         def opened() -> None:
             """As in the real handshake, the node finishes last, perhaps in one step with the first message."""

@@ -26,6 +26,7 @@ from replidict.runtime.threads import Call
 from replidict.storage.directory import InitialState
 from replidict.storage.store import Store
 from replidict.testing.simulator import machine as base
+from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import SPIN, Disk, SimulatedNode
 from replidict.testing.simulator.network import Event
 from replidict.transport.handshake import Hello
@@ -243,6 +244,10 @@ class Machine(base.Machine):
         except Crash, StorageError, RemovedError:
             self.cluster.observer.knows_committed(self)
             raise
+        reads = node.reads
+        can_advance = reads.waiting or node.engine.read_index.new or (reads.ready and not reads.ahead)
+        if can_advance and node.idle_until() > -inf:
+            raise Violation("prompt reads", f"{self.address} leaves a read waiting for its next timer")
 
 
 class CountingDisk(Disk):

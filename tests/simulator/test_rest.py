@@ -9,9 +9,13 @@ import pytest
 from replidict import Options, ReplicatedDict
 from replidict.api.core import DictCore
 from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.local_copy.proposals import do_nothing
+from replidict.local_copy.reads import Read
 from replidict.node.memory_guard import MemoryGuard
 from replidict.options import MiB
 from replidict.raft import digest_comparison
+from replidict.raft.read_index import ASK_ALL_AFTER
+from replidict.raft.replication import COMMIT_DELAY
 from replidict.testing.simulator.programs import ProgramLoop
 from tests.simulator.connected import both_ways, wait
 from tests.simulator.machines import World
@@ -178,6 +182,30 @@ def test_a_lone_node_that_is_short_of_memory_measures_it_at_each_heartbeat(idle_
     until(cluster.world, lambda: measure.called, "it has measured once")
     wait(cluster.world, 10.5 * HEARTBEAT)
     assert measure.call_count > 10
+
+
+def start_read(machine):
+    read = Read(do_nothing)
+    machine.node.reads.submit(read)
+    return lambda: read.answered
+
+
+def test_a_read_soon_asks_the_other_follower(idle_cluster):
+    """The leader first asks only the follower that confirmed its last read. If that one is silent, the read doesn't
+    wait for a heartbeat."""
+    cluster = idle_cluster(3)
+    cluster.seconds_until(start_read(cluster.leader))
+    quickest = cluster.leader.node.engine.read_index._rounds.quickest
+    cluster.world.network.block(both_ways(cluster.leader.address, quickest), give_up=False)
+    assert ASK_ALL_AFTER < cluster.seconds_until(start_read(cluster.leader)) < SOON
+
+
+def test_a_read_on_a_follower_does_not_wait_for_a_delayed_commit_index(idle_cluster):
+    """Among five nodes, the leader sends the commit index as soon as its round for the read is confirmed."""
+    cluster = idle_cluster(5)
+    cluster.world.network.delay = 0.0001, 0.0001
+    cluster.run(cluster.a.set("key", 1))
+    assert cluster.seconds_until(start_read(cluster.followers[0])) < COMMIT_DELAY / 2
 
 
 def test_copies_stay_as_fresh_as_their_heartbeats_prove(idle_cluster):

@@ -4,7 +4,9 @@ import re
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from statistics import median
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -166,6 +168,20 @@ def test_a_read_among_five_nodes_takes_what_the_guide_says(program_at, place):
     """Unlike among three, a follower and the leader are no majority, so the leader has to ask the others."""
     program = program_at(place, nodes=5)
     assert program.run(program.a.get("key", linearizable=True)) == promised("five nodes", place)
+
+
+@pytest.mark.parametrize(("place", "copy"), [*((each, None) for each in PLACES), (PLACES[2], ()), (PLACES[3], ())])
+def test_linearizable_reads_take_short_steps(program_at, place, copy):
+    """They wait for no timer either. The node is woken only by a caller in its own process, never by itself."""
+    program = program_at(place, copy)
+    node = program.node
+    wait(program.cluster, 2)
+    node.engine.step = full_step = mock.Mock(wraps=node.engine.step)
+    node.reads._wake = wake = mock.Mock(wraps=node.reads._wake)
+    seconds = [program.seconds_until(program.start(program.a.get("key", linearizable=True))) for _ in range(20)]
+    assert median(seconds) == promised("three nodes", place)
+    assert full_step.call_count < 10
+    assert wake.called == ("Connected" not in place)
 
 
 @pytest.mark.parametrize(("place", "copy"), [*((each, None) for each in PLACES), (PLACES[-1], ())])

@@ -247,6 +247,10 @@ class EffectFeed(Feed):
         """Accept a query."""
         self._queries.ask(message)
 
+    def awaits_leader(self, number: int) -> bool:
+        """Whether a query is waiting until a leader confirms this node's copy, so that it can't be answered yet."""
+        return self._queries.awaits_leader(number)
+
     def answer_at_once(self, message: msg.AskQuery) -> bool:
         """The short path for a read of one key: if there is nothing else to report, send an update that has only the
         answer. Returns False if the query has to go through `ask`."""
