@@ -22,7 +22,7 @@ from functools import partial
 from operator import attrgetter
 from typing import override
 
-from replidict.errors import HistoryLost
+from replidict.errors import HistoryLost, ReadTimeout
 from replidict.fsm import commands as cmd
 from replidict.fsm.outcomes import Item
 from replidict.fsm.values.codec import encode_key
@@ -205,6 +205,9 @@ class User:
             interest = Interest(prefix=prefix)
 
         def answered() -> None:
+            self._is_asking = False
+            if isinstance(read.error, ReadTimeout) and not self._copy.revision:
+                return  # a restarted node doesn't show an empty copy before a leader has confirmed it
             answer = read.take()
             revision = self._copy.revision
             if not seen <= answer.revision <= revision:
@@ -213,7 +216,6 @@ class User:
                 )
             self._compare("an answer", _by_key(answer.rows), answer.revision, interest.covers)
             self._cluster.counters["queries"] += 1
-            self._is_asking = False
 
         self._is_asking = True
         read = QueryRead(answered, query)
