@@ -206,10 +206,10 @@ class CopyThread(OwnThread):
                 if gil.is_busy:  # other threads hog the GIL, so report new calls before this step has to wait for it
                     self._note_calls()
                 copy.step()
+                if waker.woken:
+                    waker.drain()  # only now, so that the system call delays no write
             elif reads.new or reads.confirmed:
                 copy.step_reads()
-            if waker.woken:
-                waker.drain()  # only now, so that the system call delays no write
 
             # 3. Do the periodic work.
             now = clock()
