@@ -12,6 +12,7 @@ from replidict.api.replicated_dict import ReplicatedDict, SubDict
 from replidict.api.scheduling.records import decode_record, describe_schedule, records_of
 from replidict.calls.usage import prepare_usage
 from replidict.calls.value_codec import Typing, ValueCodec
+from replidict.client.remote_copy import RemoteCopy
 from replidict.fsm.queues import JobRecord
 from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.local_copy.statistics import Recent
@@ -78,6 +79,12 @@ def recent_of(d: ReplicatedDict[Any, Any]) -> Recent:
 def runs_node(d: ReplicatedDict[Any, Any]) -> bool:
     """Whether the node runs in this process. If so, `recent_of` also counts the writes of attached processes."""
     return isinstance(core_of(d).runner, NodeRunner)
+
+
+def reaches_node(d: ReplicatedDict[Any, Any]) -> bool:
+    """Whether the node runs in this process, or this process is attached or connected to it at the moment."""
+    copy = core_of(d).copy
+    return not isinstance(copy, RemoteCopy) or copy.link.accepted
 
 
 def disk_bytes_of(d: ReplicatedDict[Any, Any]) -> int:

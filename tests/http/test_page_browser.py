@@ -17,8 +17,9 @@ from selenium.webdriver.common.by import By
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from replidict import DictFull, Options, ReadTimeout, ReplicatedDict
+from replidict import DictFull, DiskFull, Options, ReadTimeout, ReplicatedDict
 from replidict.api.core import DictCore
+from replidict.api.internals import core_of, recent_of
 from replidict.client import link
 from replidict.http import asgi, status_stream
 from replidict.http.server import TOKEN_FILE
@@ -317,6 +318,7 @@ def test_keys_are_browsed_and_values_read_on_request(d: Dict, port: int, chromiu
         chromium.get(f"http://localhost:{port}/")
         browser.shows("#figures", "43")
         assert browser.texts("#keys button") == []
+        assert "only those that are strings" in browser.text("#keys-title")
         browser.type("#prefix", "user/")
         browser.click("#browse button")
         wait_until(lambda: len(browser.texts("#keys button")) == 30, "the first page is there", 30)
@@ -558,6 +560,34 @@ def test_a_node_that_is_cut_off_says_so_until_it_is_back(tmp_path, chromium):
         wait_until(lambda: not browser.is_in_view("#notice"), "the warning is gone", 30)
 
 
+def test_the_page_of_a_program_that_has_lost_its_node_is_not_live(tmp_path, chromium):
+    """A connected program can serve the page while its node is down. Its data is then marked as old."""
+    with (
+        cluster(tmp_path, 1, options=OPTIONS) as [node],
+        ReplicatedDict.connect(address_of(node)) as d,
+        serving(d) as (port, _),
+        tab(chromium) as browser,
+    ):
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#state", "live")
+        runner_of(node).close(farewell=False)
+        browser.shows("#notice.bad", "is not connected to a node")
+        assert browser.text("#state") == "no node" and browser.texts("#live.old")
+
+
+@pytest.mark.exhaustive
+def test_the_latency_of_earlier_writes_has_its_age(d, port, chromium, monkeypatch):
+    """If nothing has been written lately, the page says how old the latency is that it shows."""
+    d["key"] = 1
+    recent = recent_of(d)
+    earlier = dataclasses.replace(recent.counted[-1], ago=int(120 / recent.interval))
+    quiet = dataclasses.replace(recent, known=recent.intervals, counted=(earlier,))
+    monkeypatch.setattr(status_stream, "recent_of", lambda _: quiet)
+    with tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#took-title", "on this node, 2 min 0 s ago")
+
+
 def test_old_data_is_marked_wherever_the_page_is_scrolled_to(d, chromium):
     """When the node is gone, the data turns grey, and the notice with its age stays in view, even on a small screen."""
     with tab(chromium, requests_fail=True) as browser:
@@ -613,8 +643,8 @@ def test_no_locks_are_denied_that_the_page_can_not_see(d, chromium, monkeypatch)
 
 
 def test_each_reason_for_refused_writes_has_a_banner(tmp_path, chromium, monkeypatch):
-    """A full dict has a red banner until keys are deleted. So do a full disk, a lack of memory, and a leader that only
-    this node can't reach. None of them hides another."""
+    """A full dict has a red banner until keys are deleted. So do a full disk, a lack of memory, a leader that only
+    this node can't reach, and a member with other data. None of them hides another."""
     options = Options(durability="process", max_dict_bytes=2**20)
     with ReplicatedDict(tmp_path / "d", options=options) as d, serving(d) as (port, _), tab(chromium) as browser:
         with pytest.raises(DictFull):
@@ -625,11 +655,29 @@ def test_each_reason_for_refused_writes_has_a_banner(tmp_path, chromium, monkeyp
         d.clear()
         wait_until(lambda: not browser.is_in_view("#notice"), "the banner is gone", 30)
 
-        troubled = dataclasses.replace(d.status(), room_bytes=0, unreachable_leader="other:9001")
+        troubled = dataclasses.replace(d.status(), room_bytes=0, unreachable_leader="other:9001", differing=1)
         monkeypatch.setattr(ReplicatedDict, "status", lambda _: troubled)
         monkeypatch.setattr(MemoryGuard, "step", lambda guard, *_: setattr(guard, "refusal", "no memory"))
         for reason in ("The disk of this node is full", "short of memory", "can't reach the leader, other:9001"):
             browser.shows("#notice.bad", reason)
+        browser.shows("#notice.bad", "differs from that of 1 other member")
+
+
+@pytest.mark.exhaustive
+def test_a_node_with_a_leader_and_room_says_why_it_still_takes_no_writes(tmp_path, chromium, monkeypatch):
+    """The page has a banner if the disks of the other members are full, and if the node waits for something else, such
+    as its copy of the dict, or further nodes after a restore."""
+    with cluster(tmp_path, 2, options=OPTIONS) as nodes, serving(nodes[0]) as (port, _), tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#members", " ms")
+        monkeypatch.setattr(core_of(nodes[1]).copy.engine.store, "has_room", lambda size=0: False)
+        browser.shows("#notice.bad", "The disks of too many members are full")
+        with pytest.raises(DiskFull):
+            nodes[0]["key"] = "value"
+
+        waiting = dataclasses.replace(nodes[0].status(), waiting_for="more nodes")
+        monkeypatch.setattr(ReplicatedDict, "status", lambda _: waiting)
+        browser.shows("#notice.bad", "This node is waiting for more nodes.")
 
 
 def test_the_page_says_why_it_has_no_data_yet(d, chromium, monkeypatch):
@@ -709,6 +757,19 @@ def test_text_in_a_value_is_shown_as_it_was_written(d, port, chromium):
         assert browser.texts("#keys pre") == [expected]
 
 
+def test_invisible_characters_in_names_are_escaped(d, port, chromium):
+    """A key or a lock can't pass for another by hiding or reversing a part of its name."""
+    d.update(dict.fromkeys(["a b", "a b\n", "a b\N{ZERO WIDTH SPACE}", "東京\U000e0041"], 0))
+    with d.lock("photo\N{RIGHT-TO-LEFT OVERRIDE}gpj.exe"), tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#locks", r"photo\u202egpj.exe")
+        browser.list_keys("")
+        browser.shows("#keys", "東京")
+        assert browser.texts("#keys button") == ["a b", r"a b\u000a", r"a b\u200b", r"東京\udb40\udc41"]
+        browser.click("#keys li:nth-child(3) button")
+        browser.shows("#keys pre", "0")
+
+
 def test_a_link_with_a_query_opens_a_mounted_page_that_names_its_node(tmp_path, chromium):
     """The page works under a prefix of another application, whatever query a link has. Its title names the node."""
     with cluster(tmp_path, 1, options=OPTIONS) as [d], tab(chromium) as browser:
@@ -766,6 +827,8 @@ def test_a_page_recovers_from_a_restart(tmp_path: Path, chromium: webdriver.Chro
         with serving(d, port=port):
             chromium.get(f"http://127.0.0.1:{port}/healthz")
             chromium.execute_script(script)
+            # Firefox ignores the id of a heartbeat, so it can resume only after it has seen a change.
+            wait_until(lambda: d.status().watchers == 1, "the page watches")
             d["flag"] = "first"
             browser.shows("body", "first")
         d["flag"] = "missed"

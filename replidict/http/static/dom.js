@@ -1,5 +1,7 @@
 // Creates and updates elements. What has not changed is left alone, so that the selection and the focus are kept.
 
+import {visible} from "./words.js";
+
 export const byId = (id) => document.getElementById(id);
 
 export function element(name, properties = {}, ...children) {
@@ -13,8 +15,8 @@ export function setText(target, text) {
   if (target.textContent !== text) target.textContent = text;
 }
 
-export function show(target, visible) {
-  if (target.hidden === visible) target.hidden = !visible;
+export function show(target, isShown) {
+  if (target.hidden === isShown) target.hidden = !isShown;
 }
 
 // Give `parent` one child for each item, in order. `make(item)` creates a child, and `fill(child, item)` updates it.
@@ -28,7 +30,7 @@ export function keep(parent, items, make, fill) {
 }
 
 // Show these rows in a table. A cell is a text, [text, class], or {parts: [[text, class], ...]}. A part that is a bar
-// has a third member: the fraction that is filled.
+// has a third member: the fraction that is filled. In a text without a class, invisible characters are escaped.
 export function fillTable(table, rows) {
   const labels = [...table.tHead.rows[0].cells].map((cell) => cell.textContent);
   const numbers = [...table.tHead.rows[0].cells].map((cell) => cell.classList.contains("number"));
@@ -43,7 +45,7 @@ export function fillTable(table, rows) {
   };
   keep(table.tBodies[0], rows, makeRow, (row, cells) => {
     cells.forEach((cell, number) => {
-      const parts = cell.parts ?? [Array.isArray(cell) ? cell : [cell, ""]];
+      const parts = cell.parts ?? [Array.isArray(cell) ? cell : [visible(cell), ""]];
       keep(row.cells[number].firstElementChild, parts, () => element("span"), (part, [text, className, filled]) => {
         setText(part, text);
         if (part.className !== className) part.className = className;

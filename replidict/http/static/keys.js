@@ -2,14 +2,13 @@
 
 import {byId, element, setText, show} from "./dom.js";
 import {reasonOf, Unauthorized} from "./stream.js";
-import {bytes, count, duration} from "./words.js";
+import {bytes, count, duration, visible} from "./words.js";
 
 const PAGE = 30;
 const SHOWN = 100_000; // the most characters of a text to show
 const SHOWN_BYTES = 512; // the most bytes to show of a value that is not text
 const WITHIN = 30_000; // milliseconds after which a request has failed
 const JSON_ESCAPE = /\\\\|\\ud[89ab]..\\ud[c-f]..|\\u..../g; // a backslash, a surrogate pair, or one character
-const INVISIBLE = /[\p{C}\p{Z}]/u;
 
 // Make the page's key browser work. It keeps to the elements that the page has now, so once those have been replaced,
 // a late answer has no effect.
@@ -58,7 +57,7 @@ export function browser(node, onUnauthorized) {
   }
 
   function row(key) {
-    const button = element("button", {type: "button"}, key === "" ? "(the empty key)" : key);
+    const button = element("button", {type: "button"}, key === "" ? "(the empty key)" : visible(key));
     button.setAttribute("aria-expanded", "false");
     const made = element("li", {}, button);
     button.addEventListener("click", async () => {
@@ -125,6 +124,6 @@ function textOf(type, data) {
 function unescaped(json) {
   return json.replace(JSON_ESCAPE, (escape) => {
     const character = JSON.parse(`"${escape}"`);
-    return character === "\\" || INVISIBLE.test(character) ? escape : character;
+    return character === "\\" || visible(character) !== character ? escape : character;
   });
 }

@@ -27,7 +27,7 @@ function render(live) {
   show(byId("live"), true);
   setTitle(status.address);
   setText(byId("node"), [status.address ?? "a single node without a network", `replidict ${live.release}`].join(" · "));
-  notice(clusterNotice(live), ...roomNotices(live), unreadNotice(live));
+  notice(clusterNotice(live), digestNotice(live), ...roomNotices(live), unreadNotice(live));
   figures(live);
   members(live);
   memberChanges(live);
@@ -39,7 +39,8 @@ function render(live) {
   prefixes(live);
   clients(live);
   elections(live.recent.elections);
-  state("live", "live");
+  if (live.reaches_node) state("live", "live");
+  else state("lost", "no node");
 }
 
 function setTitle(address) {
@@ -62,13 +63,16 @@ function notice(...problems) {
 }
 
 // Return the most important problem of the node or its cluster, if there is one.
-function clusterNotice({status, members}) {
+function clusterNotice({status, members, reaches_node: reachesNode}) {
   const all = status.peers.length + 1;
   const reached = status.connected.length + 1;
   if (status.role === "stopped") return ["This node has stopped. See its log for the reason.", "bad"];
   if (status.role === "removed") return ["This node is no longer a member of its cluster, and has stopped.", "bad"];
   if (status.read_only) return [status.read_only, "bad"];
   if (status.stuck_on) return [`This node is stuck on its ${status.stuck_on}. See its log for the reason.`, "bad"];
+  if (!reachesNode) {
+    return ["The program that serves this page is not connected to a node. The data below may be out of date.", "bad"];
+  }
   if (status.waiting_for && !status.applied_index) {
     const state = status.cluster_id ? "has no data yet" : "is not a member yet";
     return [`This node ${state}. It is waiting for ${status.waiting_for}.`, "bad"];
@@ -95,6 +99,7 @@ function clusterNotice({status, members}) {
   if (status.leader === null) {
     return ["An election is in progress. Writes are waiting for the new leader. Local reads still work.", ""];
   }
+  if (status.waiting_for) return [`This node is waiting for ${status.waiting_for}.`, "bad"];
   const lost = status.peers.filter((address) => !status.connected.includes(address));
   if (lost.length && members.length) {
     const needed = `${Math.floor(voters / 2) + 1} of the ${plural(voters, "voter")}`;
@@ -103,8 +108,14 @@ function clusterNotice({status, members}) {
   return null;
 }
 
+function digestNotice({status: {differing}}) {
+  const differs = `The data of this node differs from that of ${plural(differing, "other member")}`;
+  return differing ? [`${differs}. See its log for what to do.`, "bad"] : null;
+}
+
 // Return the shortages for which writes are refused.
-function roomNotices({status: {dict_bytes: used, max_dict_bytes: most, room_bytes: room}, out_of_memory: outOfMemory}) {
+function roomNotices({status, disks_full: disksFull, out_of_memory: outOfMemory}) {
+  const {dict_bytes: used, max_dict_bytes: most, room_bytes: room} = status;
   const found = [];
   if (most && used / most > NEARLY_FULL) {
     const full = `The dict is ${Math.floor((100 * used) / most)}% full. Writes that don't fit are refused.`;
@@ -112,6 +123,9 @@ function roomNotices({status: {dict_bytes: used, max_dict_bytes: most, room_byte
   }
   if (room !== null && room < LITTLE_ROOM) {
     found.push("The disk of this node is full, or nearly so. Delete keys, or make room on it.");
+  }
+  if (disksFull && status.peers.length) {
+    found.push("The disks of too many members are full, so new values are refused. Delete keys, or make room on them.");
   }
   if (outOfMemory) found.push("This node is short of memory, and refuses large values. See its log for what to do.");
   return found.map((text) => [text, "bad"]);
@@ -237,7 +251,9 @@ function charts({runs_node: runsNode, recent: {interval, intervals, known, count
   const written = last(p50) !== null;
   show(byId("took"), written);
   show(byId("took-none"), !written);
-  setText(byId("took-by"), runsNode ? "on this node" : "in this process");
+  const age = interval * (shown - 1 - whole(p50).findLastIndex((value) => value !== null));
+  const where = runsNode ? "on this node" : "in this process";
+  setText(byId("took-by"), written && age > interval ? `${where}, ${duration(age)} ago` : where);
   draw(byId("took-chart"), {
     lines: [{name: "p50", values: whole(p50), className: "p50"}, {name: "p99", values: whole(p99), className: "p99"}],
     title: "Write latency on this node", seconds, label: latency,
@@ -270,7 +286,7 @@ function schedules({schedules: shown, schedule_count: total, now}) {
   const time = (text) => (text === null ? "–" : new Date(text).toLocaleString());
   const rows = shown.map(({prefix, name, when, last, next}) => {
     const isOverdue = now - Date.parse(next) / 1000 > OVERDUE;
-    return [prefix, name, when, time(last), isOverdue ? [`${time(next)}, overdue`, "late"] : time(next)];
+    return [prefix, name, when, [time(last), ""], isOverdue ? [`${time(next)}, overdue`, "late"] : [time(next), ""]];
   });
   fillTable(byId("schedules"), rows);
   show(byId("schedules-card"), total !== 0);

@@ -1,6 +1,13 @@
-// Formats numbers for people.
+// Formats numbers and names for people.
 
+const INVISIBLE = /(?! )[\p{C}\p{Z}]/gu;
 const grouped = new Intl.NumberFormat("en");
+
+// Replace each invisible character with its escape in JSON. Otherwise it could make one name look like another.
+export function visible(text) {
+  const escape = (unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`;
+  return text.replace(INVISIBLE, (character) => character.split("").map(escape).join(""));
+}
 
 export const count = (number) => grouped.format(number);
 
