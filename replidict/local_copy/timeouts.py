@@ -4,8 +4,8 @@ The dict's timeout starts again whenever a copy that was just opened makes progr
 whose dict takes long to arrive would fail, and each restart would begin the transfer again. A call's own `timeout=`
 never starts again.
 
-Only `Timeouts.end` applies that rule. So code that keeps a deadline must also keep the seconds that it came from, and
-ask `end` or `time_left` instead of comparing the deadline with the time.
+Only `Timeouts.end` applies that rule. So code that may wait during a catch-up keeps its deadline together with the
+seconds that it came from, and asks `end` or `time_left` instead of comparing the deadline with the time.
 """
 
 from math import inf
@@ -18,7 +18,7 @@ class DictTimeout(float):
     __slots__ = ("whole",)
 
     whole: float
-    """The length of the timeout of which these seconds are left."""
+    """The full length of the timeout, with which it starts again."""
 
     def __new__(cls, seconds: float, whole: float | None = None) -> Self:
         """By default, the whole timeout is left."""
@@ -32,11 +32,11 @@ class Timeouts:
 
     def __init__(self) -> None:
         self.progressed_at = -inf
-        """When the copy has last made progress in catching up, or in sending the dict to the nodes that its writes wait
+        """When the copy last made progress in catching up, or in sending the dict to the nodes that its writes wait
         for."""
 
     def note_progress(self, at: float) -> None:
-        """Note that the copy has made progress at this time. Only the copy's thread may call this."""
+        """Note that the copy made progress at this time. Only the copy's thread may call this."""
         self.progressed_at = max(self.progressed_at, at)
 
     def end(self, deadline: float, seconds: float | None) -> float:

@@ -21,6 +21,7 @@ from replidict.api.for_adapters.dicts import with_timeout
 from replidict.client import connected_runner
 from replidict.client.remote_copy import RemoteCopy
 from replidict.node import cluster_clock
+from replidict.node.recovery import Recovery
 from replidict.raft import install_snapshot
 from replidict.raft.catching_up import ProgressMarks
 from replidict.transport.framing import WireError
@@ -199,9 +200,10 @@ class Callers:
         return futures
 
 
-async def write_in_order(d):
+async def write_in_order(d, has_submitted):
     """Begin writes of all kinds that don't wait for each other. Returns their revisions, in that order."""
     submitted = [asyncio.wrap_future(d.submit("ordered", number)) for number in range(3)]
+    has_submitted.set()
     awaited = [d.aio.set("ordered", 3), d.aio.set("ordered", 4, timeout=120), d.aio.set("ordered", 5)]
     return await asyncio.gather(*submitted, *awaited)
 
@@ -211,11 +213,12 @@ def check_calls_outlast_the_timeout(d, is_slow):
     with ExitStack() as stack:
         callers = Callers(d, stack)
         stack.callback(is_slow.clear)
-        ordered = asyncio.run_coroutine_threadsafe(write_in_order(d), callers.loop)
+        has_submitted = threading.Event()
+        ordered = asyncio.run_coroutine_threadsafe(write_in_order(d, has_submitted), callers.loop)
         running = callers.start(WRITES | LINEARIZABLE_READS | READS | WITHOUT_A_TIMEOUT)
         with pytest.raises(NotCommitted, match=PROGRESS):
             d.set("own timeout", 1, timeout=3 * TIMEOUT)
-        assert not running["set"].done()
+        assert has_submitted.is_set() and not running["set"].done()
         is_slow.clear()
         assert {name: error for name, each in running.items() if (error := each.exception(60))} == {}
         revisions = ordered.result()
@@ -240,8 +243,9 @@ def check_own_timeouts_end_calls(d, is_slow):
 
 @contextmanager
 def behind(root, copy):
-    """Yield a function that opens a member which needs the whole dict. It has lost its disk, or has an old copy."""
-    with cluster(root, options=OPTIONS, timeout=60) as nodes:
+    """Yield a function that opens a member which needs the whole dict. Its copy is "empty", "old", or old and
+    "killed": readers may have seen more than its disk has, so it must not be shown."""
+    with cluster(root, options=OPTIONS, timeout=60) as nodes, pytest.MonkeyPatch.context() as patch:
         addresses = [node.status().address for node in nodes]
         nodes[2].set("counter", 0)
         nodes[2].close()
@@ -249,6 +253,8 @@ def behind(root, copy):
         write_until_compacted(nodes[:2])
         if copy == "empty":
             shutil.rmtree(root / "n2")
+        elif copy == "killed":
+            patch.setattr(Recovery, "has_applied_what_was_shown", lambda recovery: False)
         yield partial(open_member, root, addresses, 2, options=OPTIONS, timeout=60)
 
 
@@ -268,7 +274,7 @@ def await_transfer(d):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("check", [check_calls_outlast_the_timeout, check_own_timeouts_end_calls])
-@pytest.mark.parametrize("copy", ["empty", "old"])
+@pytest.mark.parametrize("copy", ["empty", "old", "killed"])
 @pytest.mark.parametrize("kind", ["own", "attached", pytest.param("attached-none", marks=pytest.mark.exhaustive)])
 def test_every_call_during_a_long_catch_up(tmp_path, is_slow, kind, copy, check):
     """Each call succeeds, or ends when its own timeout is over, and writes keep their order."""

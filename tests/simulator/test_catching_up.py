@@ -3,10 +3,12 @@
 import asyncio
 import os
 from contextlib import ExitStack
+from queue import Empty
 
 import pytest
 
 from replidict import Options, ReplidictError
+from replidict.api.internals import core_of
 from replidict.raft import install_snapshot
 from replidict.testing.simulator.programs import TIMEOUT, ProgramDict, ProgramLoop
 from tests.simulator.connected import both_ways, wait
@@ -68,6 +70,7 @@ class RestartedNode:
         _, last = self.finish(tasks)
         assert [error for task in tasks if (error := task.exception())] == []
         assert last > 2 * TIMEOUT
+        return last
 
     def check_failure(self, tasks, after):
         assert self.finish(tasks) == pytest.approx((after, after), abs=1.0)
@@ -130,10 +133,31 @@ def test_without_a_catch_up_calls_fail_after_one_timeout(node):
 
 
 def test_calls_fail_one_timeout_after_the_catch_up_has_stalled(node):
+    """Only progress lets the timeout start again."""
     tasks = node.start(call(node.a) for call in CALLS)
     wait(node.world, 2 * TIMEOUT)
     node.world.network.block(node.links)
     node.check_failure(tasks, after=3 * TIMEOUT)
+
+
+def test_the_timeout_of_an_alias_starts_again_with_its_own_length(node):
+    """An adapter's alias is a view with another timeout than the dict's."""
+    core = core_of(node.a.sync)
+    node.a._core = core.view(core.keyspace, core.codec, TIMEOUT / 2)
+    tasks = node.start(call(node.a) for call in CALLS)
+    wait(node.world, 2 * TIMEOUT)
+    node.world.network.block(node.links)
+    node.check_failure(tasks, after=2.5 * TIMEOUT)
+
+
+def test_the_first_get_of_a_queue_has_one_timeout(node):
+    """The time for creating the queue counts toward the wait for a job."""
+
+    async def take_job():
+        with pytest.raises(Empty):
+            await node.a.queue("jobs/").get(timeout=2 * CATCH_UP)
+
+    assert node.check_success(node.start([take_job()])) == pytest.approx(2 * CATCH_UP, abs=1.0)
 
 
 def test_the_timeout_of_a_call_never_starts_again(node):
