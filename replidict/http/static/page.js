@@ -110,7 +110,7 @@ function clusterNotice({status, members, reaches_node: reachesNode}) {
 
 function digestNotice({status: {differing}}) {
   const differs = `The data of this node differs from that of ${plural(differing, "other member")}`;
-  return differing ? [`${differs}. See its log for what to do.`, "bad"] : null;
+  return differing ? [`${differs}. See the leader's log for what to do.`, "bad"] : null;
 }
 
 // Return the shortages for which writes are refused.
