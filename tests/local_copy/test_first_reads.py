@@ -3,6 +3,7 @@
 import asyncio
 import shutil
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 import pytest
 
@@ -200,6 +201,33 @@ def test_a_scrape_or_a_write_does_not_fall_back(tmp_path, stopped):
             with pytest.raises(NotCommitted):
                 write(1, timeout=0.01)
         assert copy_of(d).is_unconfirmed
+
+
+@pytest.mark.usefixtures("long_leader_wait")
+@pytest.mark.parametrize("kind", ["own", "attached"])
+def test_a_typed_registration_waits_for_the_fields_that_it_must_keep(tmp_path, stopped, kind):
+    """In a copy that can't be read yet, the key would look absent."""
+
+    @dataclass
+    class Instance:
+        port: int
+
+    async def register(view):
+        registering = asyncio.ensure_future(view.register("web", Instance(2)))
+        await asyncio.sleep(0)  # it begins to wait
+        with await asyncio.to_thread(open_member, tmp_path, stopped, 1, options=QUICK):
+            registration = await registering
+            value = await d.aio.get("instances/web", linearizable=True)
+            await registration.close()
+        return value
+
+    with member(tmp_path, stopped, 0) as d, member(tmp_path, stopped, 1):
+        d["instances/web"] = {"port": 1, "zone": "a"}
+    with member(tmp_path, stopped, 0, kind) as d:
+        assert not d.wait_ready(0)
+        wait_until(lambda: copy_of(d).is_unconfirmed, "only the confirmation is missing")
+        view = d.aio.sub("instances/", type=Instance, keep_unknown=True)
+        assert asyncio.run(register(view)) == {"port": 2, "zone": "a"}
 
 
 @pytest.mark.usefixtures("long_leader_wait")
