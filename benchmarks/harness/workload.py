@@ -10,7 +10,7 @@ from replidict.text import counted
 HEADLINE_KEYS = 30_000
 """The size of the dict for the headline figures. A much smaller one would make writes look cheaper than they are."""
 
-WRITES_PER_MERGE = 130_000
+WRITES_PER_MERGE = 150_000
 """This many writes to such a dict include one whole merge of its journal."""
 
 DEFAULT_BYTES = 30_000_000
