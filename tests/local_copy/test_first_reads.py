@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from replidict import NotCommitted, Options, ReadTimeout, aio
+from replidict import NotCommitted, Options, OutcomeUnknown, ReadTimeout, aio
 from replidict.contrib.prometheus import Collector
 from replidict.local_copy import dict_copy
 from replidict.raft.engine import Engine
@@ -227,6 +227,10 @@ def test_a_typed_registration_waits_for_the_fields_that_it_must_keep(tmp_path, s
         assert not d.wait_ready(0)
         wait_until(lambda: copy_of(d).is_unconfirmed, "only the confirmation is missing")
         view = d.aio.sub("instances/", type=Instance, keep_unknown=True)
+        set_timeout(d, 0.01)
+        with pytest.raises(OutcomeUnknown, match="not registered"):
+            d.sub("instances/", type=Instance).register("web", Instance(2))
+        set_timeout(d, 60)
         assert asyncio.run(register(view)) == {"port": 2, "zone": "a"}
 
 
