@@ -6,12 +6,14 @@ import sqlite3
 import sys
 import time
 from contextlib import ExitStack, closing
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from replidict import Archive, DecodingError, DictFull, ReplicatedDict
+from replidict.fsm.commands import RESUME_LEVEL
 from replidict.messages import copy_messages as msg
 from replidict.node import feature_level
 from replidict.node.lifecycle import node_runner
@@ -28,6 +30,8 @@ from tests.compat.old_release import EARLIER_LEVELS
 from tests.compat.recordings import content_of, expected, unpacked
 from tests.support.clusters import cluster, free_addresses, wait_until
 from tests.support.command import run
+
+FIRST_RECORDING_AT_RESUME_LEVEL = datetime(2027, 1, 9, tzinfo=UTC)
 
 
 def since(first: str) -> list[str]:
@@ -123,8 +127,11 @@ def test_deadlines_jobs_and_streams(tmp_path: Path, release: str, name: str) -> 
     """In a directory of an earlier release, keys keep their ttl, jobs their order, attempts and delay, and streams
     their numbers."""
     with ReplicatedDict[Any, Any](unpacked(release, name, tmp_path)) as d:
-        # If the files were made since this machine booted, the time for which they lay unused counts.
-        assert 10**9 - 600 - clock() < d.ttl("expiring") <= 10**9 + 1
+        # The time for which the files lay unused counts if they were made since this machine booted, or from level 9.
+        unused = clock()
+        if EARLIER_LEVELS[release] >= RESUME_LEVEL:
+            unused = max(unused, time.time() - FIRST_RECORDING_AT_RESUME_LEVEL.timestamp())
+        assert 10**9 - 600 - unused < d.ttl("expiring") <= 10**9 + 1
         jobs = d.queue("jobs/")
         taken = [jobs.get(timeout=30) for _ in range(3)]
         assert [(job.value, job.attempts) for job in taken] == [("urgent", 1), ("tried", 2), ("plain", 1)]

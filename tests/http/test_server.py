@@ -404,13 +404,14 @@ def test_targets_with_a_host(d: Dict, port: int) -> None:
         "http://evil@localhost/kv/k": "not-loopback",
         "http:///kv/k": "not-loopback",
         "http://localhost//kv/k": "about:blank",
-        "http://localhost?kv/k": "bad-argument",
     }.items():
         # The Host header always suggests the opposite outcome, to show that it is ignored.
         host = "localhost" if problem else "evil.example"
         with Client(port, f"GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()) as client:
             status, body = client.answer()
             assert (status, body) == (200, b"v") if problem is None else json.loads(body)["type"].endswith(problem)
+    with Client(port, b"GET http://localhost?kv/k HTTP/1.1\r\nHost: localhost\r\n\r\n") as client:
+        assert b"<html" in client.answer()[1]  # the status page, because a query is no path
 
 
 def test_answers_do_not_wait_for_acknowledgements(d: Dict) -> None:
