@@ -6,17 +6,16 @@ import sqlite3
 import sys
 import time
 from contextlib import ExitStack, closing
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from replidict import Archive, DecodingError, DictFull, ReplicatedDict
-from replidict.fsm.commands import RESUME_LEVEL
 from replidict.messages import copy_messages as msg
 from replidict.node import feature_level
 from replidict.node.lifecycle import node_runner
+from replidict.node.recovery import Recovery
 from replidict.runtime.operating_system import boot_id
 from replidict.runtime.threads import clock
 from replidict.storage import database, disk_space, schema
@@ -31,8 +30,6 @@ from tests.compat.recordings import content_of, expected, unpacked
 from tests.support.clusters import cluster, free_addresses, wait_until
 from tests.support.command import run
 
-FIRST_RECORDING_AT_RESUME_LEVEL = datetime(2027, 1, 9, tzinfo=UTC)
-
 
 def since(first: str) -> list[str]:
     """Return a release and all later ones."""
@@ -43,6 +40,12 @@ def since(first: str) -> list[str]:
 @pytest.fixture(params=EARLIER_LEVELS)
 def release(request: pytest.FixtureRequest) -> str:
     return request.param
+
+
+@pytest.fixture(autouse=True)
+def no_downtime(monkeypatch: pytest.MonkeyPatch) -> None:
+    """From level 9 on, a lone node would count the time since the recording, which ends its ttls and delays."""
+    monkeypatch.setattr(Recovery, "_count_downtime_of_reboot", lambda recovery, had_unapplied_writes: None)
 
 
 def content_after_opening(path: Path, **arguments: Any) -> list[list[Any]]:
@@ -127,11 +130,8 @@ def test_deadlines_jobs_and_streams(tmp_path: Path, release: str, name: str) -> 
     """In a directory of an earlier release, keys keep their ttl, jobs their order, attempts and delay, and streams
     their numbers."""
     with ReplicatedDict[Any, Any](unpacked(release, name, tmp_path)) as d:
-        # The time for which the files lay unused counts if they were made since this machine booted, or from level 9.
-        unused = clock()
-        if EARLIER_LEVELS[release] >= RESUME_LEVEL:
-            unused = max(unused, time.time() - FIRST_RECORDING_AT_RESUME_LEVEL.timestamp())
-        assert 10**9 - 600 - unused < d.ttl("expiring") <= 10**9 + 1
+        # If the files were made since this machine booted, the time for which they lay unused counts.
+        assert 10**9 - 600 - clock() < d.ttl("expiring") <= 10**9 + 1
         jobs = d.queue("jobs/")
         taken = [jobs.get(timeout=30) for _ in range(3)]
         assert [(job.value, job.attempts) for job in taken] == [("urgent", 1), ("tried", 2), ("plain", 1)]
