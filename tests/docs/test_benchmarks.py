@@ -165,7 +165,7 @@ def test_pipelined_writes_reach_the_whole_dict() -> None:
 def test_a_round_of_writes_includes_a_merge(pipelined: bool, tmp_path: Path) -> None:
     """Otherwise it would flatter replidict. However slow the machine is, the round makes all of its writes."""
     length = writes.length_of_round(Settings(tmp_path, quick=False, peers=()), "replidict", threads=64)
-    assert LEAST_DUE_ROWS < length["count"] < 1.1 * LEAST_DUE_ROWS
+    assert LEAST_DUE_ROWS < length["count"] < 2 * LEAST_DUE_ROWS  # one merge, with time to end, but no second
     store = SimpleNamespace(
         set=lambda *_: None, pipelined_writes=lambda keys, _, __, seconds: {"count": len([*cycle_for(keys, seconds)])}
     )
