@@ -272,3 +272,15 @@ def test_an_older_node_that_is_just_being_let_in_is_sent_nothing() -> None:
         first.wake()
         until(simulated, lambda: not link.connected, "it is gone")
         assert engine.peers[second.address].connected
+
+
+def test_an_older_member_is_given_as_the_reason_for_a_level_that_it_supports() -> None:
+    """Programs of an older member may still move to a newer one, which therefore holds all levels."""
+    with new_cluster(1, 3, Options()) as simulated:
+        first, _, third = simulated.machines.values()
+        first.serves_programs = True
+        third.release = Release(LEVEL - 1, "3.0.0")
+        simulated.start()
+        simulated.loop.run_until(simulated.loop.now + 2 * feature_level.PROGRAMS_WAIT)
+        assert first.node.machine.level == OLDEST.level
+        assert "member of an earlier release" in first.node.feature_level.why_not(LEVEL - 1)
