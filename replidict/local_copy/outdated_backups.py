@@ -29,8 +29,12 @@ def warning_if_outdated(copy: DictCopy, path: str | os.PathLike[str]) -> Iterato
 
 
 def _is_behind(copy: DictCopy) -> bool:
+    seconds = min(float(copy.timeout), CATCH_UP_WITHIN)
     try:
-        run(copy, Waiter.read_barrier, min(float(copy.timeout), CATCH_UP_WITHIN))
+        # A large dict takes long to reach a process that has just attached, however current its node is. So this wait
+        # goes on while the copy is arriving, as one with the dict's timeout does.
+        run(copy, Waiter.until_loaded, copy.time_left(copy.clock() + seconds, copy.timeout))
+        run(copy, Waiter.read_barrier, seconds)
     except ReplidictError as error:  # a warning must not keep anybody from a backup
         reraise_if_from_signal()
         return isinstance(error, ReadTimeout)
