@@ -1,6 +1,6 @@
-"""Runs an earlier release's own tests of the public API against the present code.
+"""Runs an earlier release's own tests of the public API and the examples against the present code.
 
-    python -m tools.released_tests 2.0.0 [PATH ...]
+    python -m tools.released_tests 3.0.0 [PATH ...]
 
 The tests' imports are mapped to the present modules, and the adaptations in `released_tests.toml` are applied. A test
 that fails runs again with warnings allowed. The command fails if it still fails, unless that file explains why.
@@ -29,8 +29,10 @@ PARTS = ["tests", "docs", "examples", "stubs", "README.md", "pyproject.toml"]
 PUBLIC = [
     "tests/api", "tests/aio", "tests/http", "tests/contrib", "tests/testing", "tests/command", "tests/cli",
     "tests/operations", "tests/calls", "tests/schedules", "tests/docs/test_pages.py",
+    "tests/docs/test_console_examples.py", "tests/docs/test_copy_store.py", "tests/docs/test_demo.py",
+    "tests/docs/test_notes_service.py", "tests/docs/test_order_service.py", "tests/docs/test_state_machine_example.py",
 ]  # fmt: skip
-"""The tests of what programs use. No release has all of these folders."""
+"""The tests of what programs use, and of the examples. No release has all of these paths."""
 
 EXPLAINED = Path(__file__).with_suffix(".toml")
 
