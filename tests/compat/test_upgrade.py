@@ -313,9 +313,10 @@ def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes, re
     first, second = own_addresses(2)
     old = make.new(release, first, [second])
     new = make.new(release, second, [first])
-    new.use_options(max_feature_level=7)
+    low = EARLIER_LEVELS[release] - 1
+    new.use_options(max_feature_level=low)
     start_all([old, new])
-    wait_until_raised(old, new, level=7)
+    wait_until_raised(old, new, level=low)
     new.close()
     new.tree = ROOT
     new.use_options(max_feature_level=EARLIER_LEVELS[release], election_timeout=5)  # so that the old node leads
