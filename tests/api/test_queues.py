@@ -687,6 +687,10 @@ def test_a_request_is_never_granted_without_its_job(d: Dict, monkeypatch: pytest
                 queued = proposals.queued
                 threads.submit(jobs.cancel, first)
                 wait_until(lambda: proposals.queued > queued, "the cancellation is queued")
-        with taking.result() as job:
-            assert job.value == ("second" if is_cancelled else "first")
+        job = taking.result()
+    if is_cancelled and job.value == "first":  # a program's two writes may reach its node one after the other
+        assert job.lost.wait(60)
+    else:
+        assert job.value == ("second" if is_cancelled else "first")
+        job.done()
     assert None not in granted_with and granted_with

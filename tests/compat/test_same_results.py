@@ -31,7 +31,7 @@ def test_random_batches_with_and_without_tokens(release, monkeypatch):
     two hash seeds. The logs include writes that are refused to tokens and by a full dict."""
     lower_limits(monkeypatch.setattr)
     level = EARLIER_LEVELS[release]
-    logs = [random_log(seed, 100, level=level, only_released_calls=True) for seed in range(36 * EFFORT)]
+    logs = [random_log(seed, 100, level=level, only_released_calls=True) for seed in range(48 * EFFORT)]
     for hash_seed in (1, 2):
         before = replayed_by(sources(release), logs, hash_seed)
         for now, then in zip(replayed_by(ROOT, logs, hash_seed), before, strict=True):
