@@ -24,6 +24,7 @@ from replidict import (
 )
 from replidict.api import streams
 from replidict.calls import answers
+from replidict.client.remote_copy import RemoteCopy
 from replidict.fsm import commands as cmd
 from replidict.local_copy.calls import Prepared
 from replidict.local_copy.jobs import JobRequest
@@ -689,7 +690,7 @@ def test_a_request_is_never_granted_without_its_job(d: Dict, monkeypatch: pytest
                 wait_until(lambda: proposals.queued > queued, "the cancellation is queued")
         job = taking.result()
     if is_cancelled and job.value == "first":  # a program's two writes may reach its node one after the other
-        assert job.lost.wait(60)
+        assert isinstance(copy_of(d), RemoteCopy) and job.lost.wait(60)
     else:
         assert job.value == ("second" if is_cancelled else "first")
         job.done()
