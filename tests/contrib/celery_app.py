@@ -26,5 +26,6 @@ app.conf.update(
     broker_transport_options={"data_folder_in": "unused", "data_folder_out": "sent"},
     beat_replidict=json.loads(os.environ["BEAT_REPLIDICT"]),
     beat_schedule={name: entry(name, seconds) for name, seconds in json.loads(os.environ["INTERVALS"]).items()},
+    result_expires=None,  # otherwise beat also sends its own cleanup task, at 4:00 UTC
     worker_enable_remote_control=False,
 )

@@ -16,10 +16,10 @@ PATIENT = replace(QUICK, election_timeout=1.25)
 class Machines:
     """The machines are numbered from 0. Their dict has the key "old"."""
 
-    def __init__(self, root: Path):
+    def __init__(self, root: Path, addresses=None):
         self.root = root
         self.backup = root / "backup"
-        self.addresses = free_addresses(3)
+        self.addresses = addresses or free_addresses(3)
         self.arguments = {"discover": self.addresses, "timeout": 60}
         self.nodes = {}
         self.restored = set()
