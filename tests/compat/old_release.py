@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from replidict.version import Release
+from replidict.version import LEVEL, Release
 
 COMMITS = {
     "0.1.0": "af5eedd3621db58706333cb5df7ae56c7ad8b3b5",
@@ -32,12 +32,17 @@ COMMITS = {
     "1.3.3": "09925b4a51ccdea8d63e6db51d9d2695b6f2d72e",
     "2.0.0": "a59c3ab6d1aca9e6aa5e47da0b0e5e54e9ef1862",
     "3.0.0": "319cf0d998345404923fb1cf75d5d764df717712",
+    "3.1.0": "63a548691f65014bd269a4ebccc056165964cbf7",
 }
-EARLIER_LEVELS = dict.fromkeys(COMMITS, 7) | {f"0.{level}.0": level for level in range(1, 7)} | {"2.0.0": 8, "3.0.0": 9}
+EARLIER_LEVELS = (
+    dict.fromkeys(COMMITS, 7) | {f"0.{level}.0": level for level in range(1, 7)} | {"2.0.0": 8, "3.0.0": 9, "3.1.0": 10}
+)
 """The highest feature level of each earlier release."""
 PEERS = [release for release, level in EARLIER_LEVELS.items() if not Release(level, release).is_too_old]
 """The releases that form a cluster with this one."""
 PREVIOUS = PEERS[-1]
+LOWER = [release for release in PEERS if EARLIER_LEVELS[release] < LEVEL][-1]
+"""The latest release with a lower feature level than this one."""
 ROOT = Path(__file__).parents[2]
 PARTS = ["replidict", "tests", "docs", "README.md"]
 FOLDER = ROOT / ".venv" / "releases"

@@ -18,11 +18,11 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[list[Process]]:
-    """Three nodes of the previous release with the same `peers=`, which are not started yet."""
+    """Three nodes of an earlier release with the same `peers=`, which are not started yet."""
     addresses = own_addresses(3)
     nodes = [Process(tmp_path / f"n{number}", address, addresses) for number, address in enumerate(addresses)]
     for node in nodes:
-        node.tree = old_release.sources(old_release.PREVIOUS)
+        node.tree = old_release.sources(old_release.LOWER)
         node.protect(SECRET)
         node.wait_for_programs(0)
     yield nodes
@@ -65,11 +65,11 @@ def start_with_1_3_3(nodes: list[Process]) -> None:
 
 
 @pytest.mark.further_cases_exhaustive
-@pytest.mark.parametrize("founded_by", ["1.3.3", old_release.PREVIOUS])
+@pytest.mark.parametrize("founded_by", ["1.3.3", old_release.LOWER])
 def test_the_founders_are_upgraded_one_by_one(nodes: list[Process], founded_by: str) -> None:
     """Each upgraded founder writes at once, and keeps its id. Afterwards, one that loses its disk gets its vote
     back."""
-    for release in dict.fromkeys([founded_by, old_release.PREVIOUS]):
+    for release in dict.fromkeys([founded_by, old_release.LOWER]):
         for node in nodes:
             node.kill()
             node.tree = old_release.sources(release)

@@ -111,6 +111,10 @@ list[tuple[KeyRange, int, int]], read_at: int, expiries: list[tuple[bytes, int |
     Resume 18 milliseconds: int, token: int, skipped_ms: int
     RemoveJob 110 prefix: str, job: int | str
     """,
+    10: """
+    ConditionalIncrement 111 key: bytes, by: bytes, default: bytes, ttl_ms: int | None, minimum: bytes | None, \
+maximum: bytes | None, kind: str | None, turns: tuple[str, ...]
+    """,
 }
 """For each feature level: the commands and operations that it added, with their tags and fields. A level is added when
 the first release that has it is published, and never changes afterwards."""

@@ -1,4 +1,4 @@
-"""Upgrades a cluster from the previous release to the current one, and runs both side by side, in real processes.
+"""Upgrades a cluster from an earlier release to the current one, and runs both side by side, in real processes.
 
 The old releases come from the project's history. The current nodes are told that `pop` needs the current feature level,
 so it stands for whatever that level adds.
@@ -26,7 +26,7 @@ from replidict.storage.directory import FILE_NAME
 from replidict.storage.recovery import survivors
 from replidict.version import LEVEL, OLDEST, __version__
 from tests.compat import old_release
-from tests.compat.old_release import EARLIER_LEVELS, PREVIOUS
+from tests.compat.old_release import EARLIER_LEVELS, LOWER, PREVIOUS
 from tests.support.clusters import wait_until
 from tests.support.processes import (
     ROOT,
@@ -67,7 +67,7 @@ class Nodes:
         self.made.append(node)
         return node
 
-    def cluster(self, addresses: list[str], release: str = PREVIOUS) -> list[Process]:
+    def cluster(self, addresses: list[str], release: str = LOWER) -> list[Process]:
         """Start a cluster of an earlier release, and wait until it has that release's feature level."""
         nodes = [self.new(release, each, [other for other in addresses if other != each]) for each in addresses]
         start_all(nodes)
@@ -155,7 +155,7 @@ def refusal_of_new_write(node: Process) -> str:
 def test_a_mixed_cluster_fails_over(make: Nodes, releases: tuple[str | None, ...]) -> None:
     """Whichever node leads and is killed, the other two elect a leader and keep every write."""
     addresses = sorted(own_addresses(3))  # so that a new node meets an old one with a lower and a higher address
-    nodes = make.cluster(addresses)
+    nodes = make.cluster(addresses, PREVIOUS)
     for node, release in zip(nodes, releases, strict=True):
         if release is None:
             upgrade(node, kill=False)
@@ -187,7 +187,7 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(make: Nodes, leader_first
             # While old nodes remain, each upgraded node refuses a write that they don't know.
             for new in order[: number + 1] if old else []:
                 text = refusal_of_new_write(new)
-                assert any(f"{each.address} runs replidict {PREVIOUS}" in text for each in old), text
+                assert any(f"{each.address} runs replidict {LOWER}" in text for each in old), text
                 assert new.status()["feature_level"] == LEVEL - 1
 
         # With all nodes upgraded, that write works everywhere.
@@ -228,7 +228,7 @@ def old_program_command(*arguments: object) -> list[str]:
 
 
 @contextmanager
-def old_program(*arguments: object, release: str = PREVIOUS) -> Iterator[Callable[[str], str]]:
+def old_program(*arguments: object, release: str = LOWER) -> Iterator[Callable[[str], str]]:
     """Run a program of an earlier release. Yields a function that has it evaluate an expression with its dict `d`."""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen(old_program_command(*arguments), cwd=old_release.sources(release), **pipes) as process:
@@ -286,7 +286,7 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
             wait_until(
                 lambda: "waits until" not in str(nodes[2].status()["level_waits_for"]), "only programs hold it", 60
             )
-            assert_waits_for(rf"serves programs that run replidict {PREVIOUS} \(.*a process on ")
+            assert_waits_for(rf"serves programs that run replidict {LOWER} \(.*a process on ")
             assert f"{addresses[0]} serves programs" in command(ROOT, nodes[2], "status").stdout
             for evaluate in old:
                 answer = evaluate("d.increment('k') > 12, d.status().feature_level, len(d.members())")
@@ -298,10 +298,10 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
         assert (connected.pop("k"), attached.pop("k", None), attached.status().level_waits_for) == (14, None, None)
 
     # Old programs that come now are refused, but the old command still works.
-    tree = old_release.sources(PREVIOUS)
+    tree = old_release.sources(LOWER)
     for how in (["connect", *addresses], ["share", nodes[0].path]):
         late = subprocess.run(old_program_command(*how), cwd=tree, input=b"len(d)", capture_output=True, check=False)
-        assert re.search(f"this program has release {PREVIOUS} of replidict.*upgrade it", late.stderr.decode()), late
+        assert re.search(f"this program has release {LOWER} of replidict.*upgrade it", late.stderr.decode()), late
     assert f"level {LEVEL}" in command(tree, nodes[0], "status").stdout, "the old command needs no log"
 
 
@@ -431,7 +431,7 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, re
         for node in nodes:
             wait_for_new_writers()
             assert node.status()["feature_level"] == level
-            assert f"has max_feature_level={level}" in node.status()["level_waits_for"]
+            assert level == LEVEL or f"has max_feature_level={level}" in node.status()["level_waits_for"]
 
         # Roll back, and then upgrade without the limit.
         with writers(previous, "after", addresses, counts) as wait_for_old_writers:
@@ -470,16 +470,17 @@ def test_a_new_cluster_keeps_the_way_back_open(make: Nodes, release: str, tmp_pa
 
 
 @pytest.mark.exhaustive
-def test_the_way_back_under_load(make: Nodes) -> None:
-    """With the previous release's level as `max_feature_level`, a cluster is upgraded and rolled back node by node,
-    while all its nodes write."""
-    nodes = make.cluster(own_addresses(3))
+@pytest.mark.parametrize(("release", "options"), [(PREVIOUS, {}), (LOWER, {"max_feature_level": LEVEL - 1})])
+def test_the_way_back_under_load(make: Nodes, release: str, options: dict[str, int]) -> None:
+    """A cluster is upgraded and rolled back node by node, while all its nodes write. That needs `max_feature_level`
+    only if the earlier release has a lower level."""
+    nodes = make.cluster(own_addresses(3), release)
     with Load(nodes) as load:
-        for tree in (ROOT, old_release.sources(PREVIOUS)):
+        for tree in (ROOT, old_release.sources(release)):
             for node in nodes:
                 node.kill() if node is nodes[1] else node.close()
                 node.tree = tree
-                node.use_options(max_feature_level=EARLIER_LEVELS[PREVIOUS])
+                node.use_options(**options)
                 start_all([node])
                 load.wait_for_writes()
     found = equal_copies(nodes)
@@ -542,7 +543,7 @@ def file_hashes(path: Path) -> dict[str, str]:
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("release", "kill"),
-    [("0.1.0", True), ("0.6.0", True), ("1.3.3", True), (PREVIOUS, True), (PREVIOUS, False)],
+    [("0.1.0", True), ("0.6.0", True), ("1.3.3", True), (LOWER, True), (LOWER, False)],
 )
 def test_a_downgrade_is_refused(make: Nodes, kill: bool, release: str) -> None:
     """An old release refuses to open a directory after the feature level was raised. The error says why, and the files
@@ -601,7 +602,9 @@ def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes, releas
     old, new = (command(ROOT, node, "set", "k", "fenced", "--fence", "job:1") for node in nodes)
     assert (old.returncode, new.returncode) == (76, 76), "no fence is ignored"
     old, new = (command(ROOT, node, "increment", "n", "--maximum", "0") for node in nodes)
-    assert "knows no minimum or maximum" in old.stderr and "not allowed with maximum=0" in new.stderr
+    refusal = "not allowed with maximum=0"
+    assert (refusal if EARLIER_LEVELS[release] >= 10 else "knows no minimum or maximum") in old.stderr
+    assert refusal in new.stderr
 
 
 @pytest.mark.exhaustive
@@ -612,11 +615,9 @@ def test_an_old_release_can_not_join_a_raised_cluster(make: Nodes) -> None:
     for node in nodes:
         upgrade(node, kill=False)
     wait_until_raised(nodes[0])
-    newcomer = make.new(PREVIOUS, own_addresses(1)[0])
+    newcomer = make.new(LOWER, own_addresses(1)[0])
     newcomer.join(str(nodes[0].address))
-    with pytest.raises(
-        Refused, match=f"{newcomer.address} runs replidict {PREVIOUS}.*level {LEVEL}: upgrade replidict"
-    ):
+    with pytest.raises(Refused, match=f"{newcomer.address} runs replidict {LOWER}.*level {LEVEL}: upgrade replidict"):
         newcomer.start()
     newcomer.tree = ROOT
     start_all([newcomer])
@@ -630,7 +631,7 @@ def test_old_and_new_nodes_join_a_cluster_that_is_not_raised(make: Nodes) -> Non
     before all nodes are upgraded."""
     nodes = make.cluster(own_addresses(2))
     upgrade(nodes[1], kill=False)
-    joiners = [make.new(release, own_addresses(1)[0]) for release in (None, PREVIOUS)]
+    joiners = [make.new(release, own_addresses(1)[0]) for release in (None, LOWER)]
     for joiner, member in zip(joiners, nodes, strict=True):
         joiner.join(str(member.address))
         start_all([joiner])
@@ -640,9 +641,9 @@ def test_old_and_new_nodes_join_a_cluster_that_is_not_raised(make: Nodes) -> Non
 
     # Now only the old joiner holds the level down.
     upgrade(nodes[0], kill=False)
-    assert f"{joiners[1].address} runs replidict {PREVIOUS}" in refusal_of_new_write(nodes[0])
+    assert f"{joiners[1].address} runs replidict {LOWER}" in refusal_of_new_write(nodes[0])
     expected = {str(node.address): __version__ for node in everybody if node.tree == ROOT}
-    expected[str(joiners[1].address)] = PREVIOUS
+    expected[str(joiners[1].address)] = LOWER
     wait_until(lambda: releases(nodes[0]) == expected, "the leader has met everybody")
     upgrade(joiners[1], kill=True)
     wait_until_raised(*everybody)

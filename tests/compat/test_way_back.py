@@ -20,7 +20,7 @@ from replidict.runtime.threads import clock
 from replidict.storage.directory import level_of
 from replidict.transport import unix
 from replidict.version import LEVEL, OLDEST
-from tests.compat.old_release import EARLIER_LEVELS, PREVIOUS, sources
+from tests.compat.old_release import EARLIER_LEVELS, LOWER, sources
 from tests.support.clusters import wait_until
 
 HELD = Options(max_feature_level=OLDEST.level)
@@ -98,9 +98,9 @@ def test_the_wait_begins_again_after_an_earlier_release_has_run(path, monkeypatc
         two_hours_ago.setattr(node_runner, "clock", lambda: clock() - 7200)
         ReplicatedDict(path, share=True, timeout=60).close()
     program = "import replidict, sys; replidict.ReplicatedDict(sys.argv[1]).close()"
-    subprocess.run([sys.executable, "-c", program, path], cwd=sources(PREVIOUS), check=True)
+    subprocess.run([sys.executable, "-c", program, path], cwd=sources(LOWER), check=True)
     ReplicatedDict(path, share=True, timeout=60).close()
-    assert level_of(path) == EARLIER_LEVELS[PREVIOUS]
+    assert level_of(path) == EARLIER_LEVELS[LOWER]
 
 
 def test_a_url_can_hold_the_level(tmp_path):
