@@ -275,6 +275,15 @@ def test_malformed_requests(d: Dict, port: int) -> None:
     assert d == {}
 
 
+def test_a_request_that_was_answered_gets_no_second_response(port: int) -> None:
+    """If the rest of its body is malformed, a proxy would take that response for the answer to its next request."""
+    with Client(port, b"PUT /kv/k?ttl=x HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n") as client:
+        assert client.problem() == "bad-argument"
+        client.send(b"zz\r\n")
+        with pytest.raises(ConnectionError):
+            client.answer()
+
+
 def test_no_error_repeats_a_credential(port: int) -> None:
     """A token in a malformed line, in the wrong header or in the query doesn't appear in the response."""
     queries = ["s3cret", "s3cret=", "token=s3cret", "token=s3cret x", "ttl=5?token=s3cret", "type=json;token=s3cret"]
