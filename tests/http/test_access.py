@@ -2,10 +2,12 @@
 
 import asyncio
 import json
+import re
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
+from itertools import product
 from types import SimpleNamespace
 
 import pytest
@@ -17,10 +19,12 @@ from replidict.http import access, app, asgi, limits, status_stream, watch_strea
 from replidict.http.server import check_protected, token_of
 from replidict.local_copy.calls import Prepared
 from replidict.local_copy.waiting import acting_for
-from tests.support.clusters import QUICK, alone, wait_until
+from replidict.security.tokens import new_token
+from tests.support.clusters import QUICK, alone, cluster, free_addresses, wait_until
 from tests.support.event_source import EventSource
 from tests.support.http import Client, assert_problem, client_of, request, serving
 from tests.support.two_programs import HIDDEN, READABLE, fill_and_create_token, node_and_token, protected_state
+from tests.support.wire import SECRET
 
 OWN = "the-token-of-the-port"
 
@@ -99,6 +103,57 @@ def test_every_route_inside_and_outside_the_prefixes(both, caplog):
         d.revoke_token("app")
         assert "revoked" in assert_problem(client.get("/kv"), "bad-token")
     assert "refused: the token 'app' may not" in caplog.text and token[-64:] not in caplog.text
+
+
+@contextmanager
+def node_that_is(state, root):
+    """Yield a dict in this state, and an access token that its cluster has revoked."""
+    if state == "new":
+        first, *others = free_addresses(3)
+        with ReplicatedDict(root / "new", address=first, discover=[first, *others], voter_count=3) as d:
+            wait_until(lambda: others[0] in str(d.status().waiting_for), "it says what it waits for")
+            yield d, new_token()
+        return
+    with cluster(root, 2, options=QUICK, secret=SECRET, archive=root / "archive", timeout=60) as (d, other):
+        d["hidden/key"] = 1
+        revoked = d.create_token("app", read="hidden/")
+        d.revoke_token("app")
+        if state == "without a majority":
+            other.close()
+            wait_until(lambda: d.status().leader is None, "no leader is known")
+        elif state == "removed":
+            other.remove_peer(d.status().address)
+            wait_until(lambda: d.status().role == "removed", "it knows")
+        elif state == "closed":
+            d.close()
+        yield d, revoked
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", ["healthy", "without a majority", "new", "removed", "closed"])
+def test_a_caller_without_a_valid_token_learns_no_path_address_or_key(tmp_path, state, monkeypatch):
+    """That holds for every route, with a missing, a wrong and a revoked token, and for a reconnecting `EventSource`.
+    With the server's own token, the health checks give the cause."""
+    if state != "healthy":
+        monkeypatch.setattr(access, "LOOKUP_WITHIN", 0.01)
+        monkeypatch.setattr(app, "READY_WITHIN", 0.01)
+    reconnecting = {"Accept": "text/event-stream", "Last-Event-ID": "1"}
+    with node_that_is(state, tmp_path) as (d, revoked), client_of(d, token=OWN) as client:
+        assert {route.path_format for route in client.app.routes} == ROUTES.keys()
+        tokens = [{}, bearer("wrong"), bearer(new_token()), bearer(revoked)]
+        lines = [line for cases in ROUTES.values() for line, _ in cases] + ["GET /live", "GET /unknown"]
+        for line, token, headers in product(lines, tokens, [{}, reconnecting]):
+            method, path, *body = line.split(" ", 2)
+            response = client.request(method, path, content="".join(body), headers=token | headers)
+            answer = f"{response.headers} {response.text}"
+            assert not re.search(rf"{re.escape(tmp_path.name)}|127\.\d+\.|localhost:|hidden/", answer), (line, answer)
+
+        told, withheld = (client.get("/readyz", headers=headers) for headers in (bearer(OWN), {}))
+        assert told.status_code == withheld.status_code == (200 if state == "healthy" else 503)
+        if state != "healthy":
+            assert told.json() | {"detail": access.WITHHELD} == withheld.json() != told.json()
+        if state == "new":
+            assert "127." in client.get("/healthz", headers=bearer(OWN)).json()["waiting_for"]
 
 
 def test_streams_show_only_what_may_be_read_and_end_with_their_token(both, monkeypatch):
