@@ -61,11 +61,36 @@ def test_a_django_session_is_not_lost_silently(small):
     assert cache.get_many([cache_only, also_in_database]) == {cache_only: 1}
 
 
-def test_a_logout_needs_no_room_for_its_tombstone(small):
-    """A full dict still deletes the copy of a session that is in the database."""
+def fill_up(d):
+    """Fill the dict to its last byte."""
+    leave_room(d, 0)
+    d.set("filler", d["filler"] + b"x" * (10_000 - d.status().dict_bytes))
+
+
+@pytest.mark.parametrize("options", [{}, {"pickle": True}], ids=["plain", "pickle"])
+@pytest.mark.parametrize("session", [{"user": "ann"}, {}], ids=["user", "empty"])
+@pytest.mark.parametrize("at_once", [False, True], ids=["delete", "delete_many"])
+def test_a_logout_needs_no_room_for_its_tombstone(small, options, session, at_once):
+    """In a full dict, the tombstone takes the room of the session's copy, so a late save doesn't bring that back."""
+    cache = django_cache(small, **options)
+    keys = [CACHED_DB + name * 32 for name in "ab"]
+    cache.set_many(dict.fromkeys([*keys, "page"], session))
+    fill_up(small)
+    if at_once:
+        cache.delete_many(keys)
+    else:
+        assert [cache.delete(key) for key in [*keys, *keys, CACHED_DB + "c" * 32]] == [True, True, False, False, False]
+    del small["filler"]
+    for key in keys:
+        cache.set(key, session)
+    assert cache.get_many([*keys, "page"]) == {"page": session}
+
+
+def test_a_logout_deletes_a_session_that_is_smaller_than_its_tombstone(small):
+    """A copy without a timeout takes less room."""
     cache = django_cache(small)
-    cache.set(CACHED_DB + "id", 1)
-    leave_room(small, 0)
+    cache.set(CACHED_DB + "id", {}, timeout=None)
+    fill_up(small)
     assert cache.delete(CACHED_DB + "id") and list(small) == ["filler"]
 
 

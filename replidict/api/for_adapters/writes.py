@@ -152,6 +152,21 @@ def set_unless(
     return isinstance(core.run(Waiter.write, store, core.seconds(timeout)), int)  # a conflict gives a list
 
 
+def set_instead(
+    d: ReplicatedDict[str, Any], old_key: str, key: str, value: Any, ttl: float, timeout: float | None
+) -> bool:
+    """Remove `old_key` and store a value under `key` in one write, so that the value can use the room of the old one.
+    Returns whether `old_key` existed. The ttl also ends by the wall clock."""
+    core = d._core
+    old = core.keyspace.encode(old_key)
+    put = _dated(ttl).put_command(core.keyspace.encode(key), core.codec.encode(value, key))
+    swap = prepare_transaction(cmd.Transact([], [cmd.Delete(old), put]))
+    check_absent = cmd.Transact([(old, None)], [])
+    both = Prepared(swap.operation, swap.size + len(old), before=check_absent)
+    results: Any = core.run(Waiter.write, both, core.seconds(timeout))
+    return isinstance(results[0], list)  # a failed check gives a list
+
+
 def delete_later(d: ReplicatedDict[str, Any], keys: Iterable[str]) -> None:
     """Remove keys as soon as the cluster takes writes, and before this process's later writes and linearizable reads.
     Never blocks. Nothing is removed if the dict is closed first.
