@@ -13,6 +13,7 @@ Rules:
 """
 
 from collections.abc import Callable, Hashable
+from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
@@ -82,6 +83,16 @@ def _range_error(refusal: Refusal) -> OutOfRange:
     )
 
 
+def not_addable(key: object, data: bytes, by: Number) -> TypeError:
+    """Return the error for an encoded value to which the nodes could not add `by`."""
+    text = f"the value of {brief(key)} is not a number to which {brief(by)} can be added; it is unchanged"
+    with suppress(TypeError):  # it is no number at all
+        kind = type(stored_number(data))
+        if {kind, type(by)} == {float, Decimal}:
+            text += f". It is a {kind.__name__}, so add an int or a {kind.__name__}, such as {kind('7.5')!r}"
+    return TypeError(text)
+
+
 # -- sums of the nodes ------------------------------------------------------------------------------------------------
 
 
@@ -124,11 +135,11 @@ def add_on_nodes(waiter: Waiter, prepared: Prepared, may_wait: MayWait, seconds:
     refusals = 0  # a transaction may be refused for one key after another
     while type(result) is list and result[:1] == [cmd.OUT_OF_TURN]:
         refusals += 1
-        turn = SharedTurn(waiter, result[1].decode())
+        turn = SharedTurn(waiter, result[1].decode(), deadline, seconds)
         try:
             half_time = copy.timeouts.end(deadline, seconds) - seconds / 2
-            has_turn = may_wait(copy) and (yield from turn.take(until=half_time))
-            if not has_turn or refusals == LOSSES:
+            gives_way = may_wait(copy) and (yield from turn.take(until=half_time))
+            if not gives_way or refusals == LOSSES:
                 prepared = replace(prepared, operation=_without_turns(prepared.operation))
             result = yield from waiter.write(prepared, time_for_write(copy, deadline, seconds))
         finally:

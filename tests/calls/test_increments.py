@@ -17,8 +17,11 @@ import pytest
 from replidict import NotCommitted, OutOfRange, ReplicatedDict
 from replidict.calls.turns import LOSSES, SharedTurn
 from replidict.local_copy.waiting import Waiter
+from replidict.runtime.threads import clock, in_node_thread
 from replidict.testing import simulate
+from tests.support.aio import until
 from tests.support.clusters import QUICK, free_addresses, wait_until
+from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 from tests.support.random_increments import outcomes
 from tests.support.tiers import EFFORT
@@ -131,6 +134,16 @@ def test_an_unread_debit_that_overdraws_fails_its_transaction_at_once(levels, af
         with pytest.raises(OutOfRange) as raised:
             d.transact(order, d.queue("jobs/"))
         assert (raised.value.value, len(runs), d) == (1, 1, {"balance": 3})
+
+
+@pytest.mark.parametrize("increment", [on_the_dict, through_aio, read_in_a_transaction, unread_in_a_transaction])
+def test_a_float_beside_a_decimal_is_named_as_the_cause(d, increment):
+    """The value is a number, so the error must say why this one can't be added to it."""
+    for value, by in [(Decimal(10), 0.5), (10.0, Decimal("0.5"))]:
+        d["n"] = value
+        with pytest.raises(TypeError, match=r"It is a (float|Decimal), so add|a float and (a|the other a) Decimal"):
+            increment(d, "n", by)
+        assert repr(d["n"]) == repr(value)
 
 
 # -- sums of the nodes -------------------------------------------------------------------------------------------------
@@ -266,6 +279,107 @@ def test_an_increment_goes_ahead_if_it_cannot_wait(d, increment, place):
         else:
             increment(d, "n", timeout=6)
         assert d["n"] == 2
+
+
+def never_waits_long(d):
+    """Within this block, a thread that waits for half a minute fails, instead of waiting for its timeout."""
+
+    def wait(lock, blocking, seconds):
+        is_woken = lock.acquire(blocking, min(seconds, 30))
+        assert is_woken or seconds < 30, "the event loop is frozen"
+        return is_woken
+
+    return patch.object(copy_of(d), "wait", wait)
+
+
+TIMES_TEN = {
+    "transact": lambda d, key: d.transact(lambda t: t.set(key, 10 * t[key]), timeout=3600),
+    "transform": lambda d, key: d.transform(key, lambda number: 10 * number, timeout=3600),
+}
+
+
+@pytest.mark.parametrize("key", ["n", LONG], ids=["short", "long"])
+@pytest.mark.parametrize("read", TIMES_TEN.values(), ids=TIMES_TEN)
+def test_a_call_that_blocks_a_loop_does_not_wait_for_the_increments_of_its_tasks(d, read, key):
+    """A task that has given way can't leave its turn while the loop is blocked. Its increment follows the call."""
+
+    async def block_the_loop():
+        with transform_under_way(d, key):
+            task = asyncio.create_task(d.aio.increment(key, maximum=999, timeout=3600))
+            await until(lambda: copy_of(d).locks.was_in_line, "the increment waits")
+        with never_waits_long(d):
+            read(d, key)
+        return await task
+
+    d[key] = 1
+    assert asyncio.run(block_the_loop()) == 101
+    assert not copy_of(d).locks.asked
+
+
+def test_an_increment_whose_share_was_ended_gives_way_again(d):
+    """So the call that has blocked its loop doesn't make the `transform` of another thread fail."""
+
+    async def block_the_loop():
+        with transform_under_way(d, "n"):
+            task = asyncio.create_task(d.aio.increment("n", maximum=9999, timeout=3600))
+            await until(lambda: copy_of(d).locks.was_in_line, "the increment waits")
+        with never_waits_long(d):
+            TIMES_TEN["transform"](d, "n")
+        with transform_under_way(d, "n") as (_, transforming):
+            await until(lambda: task.done() or len(copy_of(d).locks.open) == 2, "the increment waits again")
+        return transforming.result(), await task
+
+    d["n"] = 1
+    assert asyncio.run(block_the_loop()) == (1000, 1001)
+
+
+@pytest.mark.parametrize("call", ["transact", "transform"])
+def test_a_transaction_that_blocks_a_loop_does_not_wait_for_the_turns_of_its_tasks(d, call):
+    """It runs without a turn. The task's `transact` then runs again, and its `transform` has a conflict."""
+
+    async def plus_one(number):
+        if call == "transform" or copy_of(d).locks.asked:
+            has_turn.set()
+            await may_end.wait()
+        else:
+            write_concurrently(d.set, "n", 1)  # only a transaction that keeps conflicting takes a turn
+        return number + 1
+
+    async def in_a_body(t):
+        t["n"] = await plus_one(t["n"])
+
+    async def block_the_loop():
+        task = asyncio.create_task(d.aio.transact(in_a_body) if call == "transact" else d.aio.transform("n", plus_one))
+        await has_turn.wait()
+        with never_waits_long(d):
+            TIMES_TEN["transact"](d, "n")
+        may_end.set()
+        await asyncio.gather(task, return_exceptions=True)
+
+    has_turn, may_end = asyncio.Event(), asyncio.Event()
+    d["n"] = 1
+    asyncio.run(block_the_loop())
+    assert d["n"] == (11 if call == "transact" else 10)
+
+
+def test_an_interrupted_increment_loses_its_turn_at_its_deadline(d):
+    """Ctrl-C may come just before the increment leaves its turn."""
+    leave = SharedTurn.leave
+
+    def interrupt_the_caller(turn):
+        if not in_node_thread():
+            raise KeyboardInterrupt
+        leave(turn)
+
+    d["n"] = 1
+    with patch.object(SharedTurn, "leave", interrupt_the_caller):
+        with transform_under_way(d, "n") as (pool, _):
+            incrementing = pool.submit(d.increment, "n", timeout=3600)
+            wait_until(lambda: copy_of(d).locks.was_in_line, "the increment waits")
+        assert isinstance(incrementing.exception(), KeyboardInterrupt) and copy_of(d).locks.asked
+        with patch.object(copy_of(d), "clock", lambda: clock() + 3600):
+            wait_until(lambda: not copy_of(d).locks.asked, "the turn has ended", 30)
+    assert d.transform("n", lambda number: 10 * number) == 110
 
 
 def bill(t):

@@ -18,6 +18,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from decimal import Decimal
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -202,6 +203,17 @@ def test_increment_keeps_within_its_bounds(nodes: list[Dict]) -> None:
     assert refused.exit_code == 1 and "not allowed with minimum=-2" in refused.stderr
     assert run(nodes[0], "increment", "n", "--maximum", "many").exit_code == 2
     assert nodes[0] == {"n": -2}
+
+
+def test_increment_adds_to_a_decimal(nodes: list[Dict]) -> None:
+    """It takes a Decimal as `get` prints it, also as a bound. A plain fraction is a float, and the error says so."""
+    nodes[0]["n"] = Decimal("10.00")
+    refused = run(nodes[0], "increment", "n", "-7.50")
+    assert refused.exit_code == 1 and "It is a Decimal, so add an int or a Decimal, such as Decimal(" in refused.stderr
+    debit = ["increment", "n", "Decimal('-7.50')", "--minimum", "Decimal('0.10')"]
+    assert stdout_of(nodes[0], *debit) == "Decimal('2.50')\n"
+    assert run(nodes[0], *debit).exit_code == 1
+    assert repr(nodes[0]["n"]) == "Decimal('2.50')"
 
 
 def test_increment(nodes: list[Dict]) -> None:
