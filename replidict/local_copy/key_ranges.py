@@ -20,7 +20,7 @@ from threading import get_ident
 from typing import Any, override
 
 from replidict.fsm.frozen_views import FrozenMapping, FrozenView
-from replidict.fsm.key_index import Ends, KeyIndex
+from replidict.fsm.key_index import INDEX_COST, Ends, KeyIndex
 from replidict.fsm.key_range import KeyRange, range_after
 from replidict.fsm.outcomes import Item
 from replidict.fsm.state_machine import StateMachine
@@ -183,6 +183,26 @@ def _page(
             return sorted(unchanged + changed_in_view, reverse=reverse)[:limit]
         index_limit = limit + 2 * len(changed_in_range)  # too few unchanged keys are left, so ask for more
     return None
+
+
+def keys_in_view(machine: StateMachine, view: FrozenView, prefix: str) -> Iterable[Hashable]:
+    """Return at least those canonical keys of a view that begin with `prefix`. This uses the index of keys if that is
+    faster than returning all keys. It never builds the index, which would slow down later writes."""
+    index = machine.key_index
+    if prefix and index is not None and view.is_of(machine.items):
+        limit = len(view) // INDEX_COST - index.backlog
+        keys = _page(index, view, prefix, after=None, limit=limit) if limit > 0 else None
+        if keys is not None and len(keys) < limit:
+            return keys
+    return view.canonical_keys()
+
+
+def listing_cost(machine: StateMachine, view: FrozenView, prefix: str, count: int) -> int:
+    """Estimate what `keys_in_view` costs if it finds `count` keys. The unit is the check of one key."""
+    index = machine.key_index
+    if prefix and index is not None:
+        return min(len(view), INDEX_COST * (index.backlog + count))
+    return len(view)
 
 
 def count_keys(machine: StateMachine, prefix: str) -> int:

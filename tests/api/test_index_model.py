@@ -4,9 +4,11 @@ import asyncio
 import random
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
 from enum import Enum
 from functools import partial
 from itertools import count, product
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -24,10 +26,20 @@ HISTORY = 40
 
 
 class State(Enum):
-    """It can be hashed, but not sorted."""
+    """It has no order of its own, and neither its names nor its values are in the order of their definition."""
 
-    NEW = 1
-    DONE = 2
+    NEW = 2
+    DONE = 1
+
+
+BERLIN = ZoneInfo("Europe/Berlin")
+CLOCKS_GO_BACK = datetime(2026, 10, 25, 1, tzinfo=UTC)
+TIMES = [
+    (CLOCKS_GO_BACK + timedelta(minutes=minutes)).astimezone(zone)
+    for minutes in range(-90, 91, 30)
+    for zone in (BERLIN, BERLIN, UTC)
+]
+NESTED = [(state, (time, (is_new,))) for state, time, is_new in product(State, TIMES, [False, True])]
 
 
 @dataclass
@@ -35,6 +47,8 @@ class Job:
     tenant: str | None
     created: int
     state: State
+    due: int
+    """The position of a time in `TIMES`."""
 
 
 def a_key(rng):
@@ -42,7 +56,17 @@ def a_key(rng):
 
 
 def a_job(rng):
-    return Job(rng.choice(["a", "ab", "b", None]), rng.randrange(5), rng.choice([*State]))
+    due = rng.randrange(len(TIMES))
+    return Job(rng.choice(["a", "ab", "b", None]), rng.randrange(5), rng.choice([*State]), due)
+
+
+def rank(result):
+    """Return plain data that sorts as a result should."""
+    if isinstance(result, tuple):
+        return tuple(map(rank, result))
+    if isinstance(result, State):
+        return [*State].index(result)
+    return result.timestamp() if isinstance(result, datetime) else result
 
 
 class Model:
@@ -58,7 +82,6 @@ class Model:
     async def compare(self, rng):
         """Make a random lookup of each kind. If the view changes meanwhile, as when a key expires, repeat that."""
         result = rng.choice(self._results)
-        can_sort = not isinstance(result, State)
         prefix = rng.choice([None, result[:1]]) if isinstance(result, str | tuple) else None
         bounds = {name: rng.choice(self._results) if rng.random() < 0.3 else None for name in ("start", "stop")}
         page = bounds | {"limit": rng.choice([None, None, 0, 3]), "reverse": rng.random() < 0.5}
@@ -66,23 +89,24 @@ class Model:
             revision = self._view.revision
             pairs = [*self._view.items()]
             found = await done(self._index.get(result))
-            scanned = await done(self._index.scan(prefix, **page)) if can_sort else None
+            scanned = await done(self._index.scan(prefix=prefix, **page))
             if [*self._view.items()] == pairs and self._view.revision == revision:
                 break
         # `repr` also tells 1 from True.
         assert repr([*found.items()]) == repr([pair for pair in pairs if self._function(pair[1]) == result])
-        if can_sort:
-            assert repr(scanned) == repr(self._page(pairs, prefix, **page))
+        assert repr(scanned) == repr(self._page(pairs, prefix, **page))
         self.compared += bool(found)
 
     def _page(self, pairs, prefix, start, stop, limit, reverse):
+        prefix, start, stop = map(rank, (prefix, start, stop))
+
         def is_wanted(result):
             if result is None or (prefix is not None and result[: len(prefix)] != prefix):
                 return False
             return (start is None or start <= result) and (stop is None or result < stop)
 
-        wanted = [pair for pair in pairs if is_wanted(self._function(pair[1]))]
-        wanted.sort(key=lambda pair: self._function(pair[1]))
+        wanted = [pair for pair in pairs if is_wanted(rank(self._function(pair[1])))]
+        wanted.sort(key=lambda pair: rank(self._function(pair[1])))
         return wanted[:: -1 if reverse else 1][:limit]
 
 
@@ -92,6 +116,8 @@ def models_of(d, has_all_keys=True):
         Model(jobs, lambda job: job.tenant, ["a", "ab", "b", "z", None]),
         Model(jobs, lambda job: job.state, [*State]),
         Model(jobs, lambda job: (job.tenant, job.created) if job.tenant else None, [("a", 1), ("ab", 2), ("b", 3)]),
+        Model(jobs, lambda job: TIMES[job.due], TIMES),
+        Model(jobs, lambda job: (job.state, (TIMES[job.due], (job.created > 2,))), NESTED),
         Model(d.sub("jobs/1/"), lambda job: job["created"], [0, 1.0, True, 4]),
     ]
     return [*models, Model(d, lambda value: value["created"], [0, 2])] if has_all_keys else models
@@ -239,6 +265,7 @@ def test_a_lookup_equals_a_filtered_scan(tmp_path, monkeypatch, kind, interface)
     """That holds after every kind of change, for every kind of copy, and however far the index is behind."""
     monkeypatch.setattr("replidict.local_copy.watch_history.MIRRORED_ENTRIES", HISTORY // 2)
     monkeypatch.setattr("replidict.calls.index_tables.FEW_KEYS", 10)
+    monkeypatch.setattr("replidict.local_copy.key_ranges.INDEX_COST", 1)  # so that sub-dicts list only their own keys
     monkeypatch.setattr("replidict.storage.state.state_table.GATHER_ENTRIES", 16)  # so that the log is compacted soon
     rng = random.Random(f"{kind} {interface}")
     how = {"options": replace(QUICK, history_entries=HISTORY, log_retain=10), "timeout": 60}
@@ -253,7 +280,7 @@ def test_a_lookup_equals_a_filtered_scan(tmp_path, monkeypatch, kind, interface)
         for name in names:
             for _ in getattr(changes, name)():
                 reader.barrier()
-                for model in rng.sample(models, 3):  # the others fall behind
+                for model in rng.sample(models, 4):  # the others fall behind
                     await model.compare(rng)
         assert all(model.compared for model in models)
 

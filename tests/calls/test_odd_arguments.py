@@ -92,6 +92,7 @@ def calls(d: Dict, odd: Any) -> Iterator[Callable[[], object]]:
     yield lambda: d.index(odd)
     yield lambda: d.index(bool).get(odd)
     yield lambda: d.index(bool).scan(odd)
+    yield lambda: d.index(bool).scan(prefix=odd)
     yield lambda: d.index(bool).scan(start=odd, stop=odd, limit=odd, reverse=odd)
     yield lambda: d.transact(lambda t: t.scan("p/", limit=odd, reverse=odd))
     yield lambda: d.stream("s/").read(odd, odd)

@@ -31,6 +31,7 @@ EXPLAINED = {
     r"^async replidict\.aio\.Queue\.cancel$": "it still returns a coroutine, unless it is given a transaction",
     r"\.Queue\.cancel: number|\.Queue\.cancel: job, which": "the argument is called job: a listed break",
     r"^replidict\.contrib\.(patroni\.T|tooz\.(Answer|P))$": "type variables, which no page has named",
+    r"\.Index\.scan: prefix=, now first=$": "the positional argument must be a tuple: a listed break",
 }
 """Patterns for the recorded lines that no longer hold, and why that breaks no program or is a listed break."""
 
