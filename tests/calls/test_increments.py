@@ -14,13 +14,13 @@ from unittest.mock import patch
 
 import pytest
 
-from replidict import NotCommitted, OutOfRange, ReplicatedDict
+from replidict import LockTimeout, NotCommitted, OutOfRange, ReplicatedDict
 from replidict.calls.turns import LOSSES, SharedTurn
 from replidict.local_copy.waiting import Waiter
 from replidict.runtime.threads import clock, in_node_thread
 from replidict.testing import simulate
 from tests.support.aio import until
-from tests.support.clusters import QUICK, free_addresses, wait_until
+from tests.support.clusters import QUICK, free_addresses, set_timeout, wait_until
 from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 from tests.support.random_increments import outcomes
@@ -282,7 +282,7 @@ def test_an_increment_goes_ahead_if_it_cannot_wait(d, increment, place):
 
 
 def never_waits_long(d):
-    """Within this block, a thread that waits for half a minute fails, instead of waiting for its timeout."""
+    """Return a patch under which a thread fails after waiting for half a minute, instead of at its timeout."""
 
     def wait(lock, blocking, seconds):
         is_woken = lock.acquire(blocking, min(seconds, 30))
@@ -333,9 +333,31 @@ def test_an_increment_whose_share_was_ended_gives_way_again(d):
     assert asyncio.run(block_the_loop()) == (1000, 1001)
 
 
-@pytest.mark.parametrize("call", ["transact", "transform"])
-def test_a_transaction_that_blocks_a_loop_does_not_wait_for_the_turns_of_its_tasks(d, call):
-    """It runs without a turn. The task's `transact` then runs again, and its `transform` has a conflict."""
+@pytest.mark.parametrize("call", ["increment", "pop"])
+def test_a_task_queues_again_after_a_call_that_blocks_its_loop_has_ended_its_wait(d, call):
+    """Nothing else would wake it before half of its timeout."""
+
+    async def block_the_loop():
+        numbers = d.aio.sub("n/", type=int)
+        with transform_under_way(d, "n/1") as (_, transforming):
+            task = asyncio.create_task(getattr(numbers, call)("1"))
+            await until(lambda: copy_of(d).locks.was_in_line, "the task waits")
+            await d.aio.barrier()
+            with pytest.raises(LockTimeout):
+                d.transform("n/1", abs, timeout=0.001)
+            await until(lambda: len(copy_of(d).locks.open) == 2, "the task waits again")
+        return transforming.result(), await task
+
+    d["n/1"] = 1
+    set_timeout(d, 3600)
+    assert asyncio.run(block_the_loop()) == (10, 11 if call == "increment" else 10)
+
+
+@pytest.mark.parametrize(
+    ("blocking", "call"), [("transact", "transact"), ("transform", "transact"), ("transact", "transform")]
+)
+def test_a_call_that_blocks_a_loop_does_not_wait_for_the_turns_of_its_tasks(d, blocking, call):
+    """The task's `transact` then runs again, and its `transform` has a conflict."""
 
     async def plus_one(number):
         if call == "transform" or copy_of(d).locks.asked:
@@ -352,7 +374,7 @@ def test_a_transaction_that_blocks_a_loop_does_not_wait_for_the_turns_of_its_tas
         task = asyncio.create_task(d.aio.transact(in_a_body) if call == "transact" else d.aio.transform("n", plus_one))
         await has_turn.wait()
         with never_waits_long(d):
-            TIMES_TEN["transact"](d, "n")
+            TIMES_TEN[blocking](d, "n")
         may_end.set()
         await asyncio.gather(task, return_exceptions=True)
 

@@ -442,12 +442,12 @@ def test_what_can_not_be_incremented(d: Dict, client: TestClient) -> None:
     assert d == {"t": "5", "huge": 1.7e308}
 
 
-def test_only_whole_numbers_can_be_added_to_a_decimal(d: Dict, client: TestClient) -> None:
+def test_only_integers_can_be_added_to_a_decimal(d: Dict, client: TestClient) -> None:
     """JSON's fractions are floats, and the refusal names that cause."""
     d["n"] = Decimal("10.00")
     body = {"operations": [{"op": "increment", "key": "n", "by": 0.5}]}
     for response in (client.post("/transaction", json=body), client.post("/kv/n?increment=0.5")):
-        assert "only whole numbers to a Decimal" in assert_problem(response, "not-a-number", 409)
+        assert "only integers can be added to a Decimal" in assert_problem(response, "not-a-number", 409)
     assert client.post("/transaction", json={"operations": [{"op": "increment", "key": "n"}]}).status_code == 200
     assert repr(d["n"]) == "Decimal('11.00')"
 
