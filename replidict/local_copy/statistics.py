@@ -33,7 +33,8 @@ class Counted:
     """How many intervals ago this was. 0 means the current interval."""
 
     writes: int
-    """How many writes by any node changed the dict. They are counted when this node applies them."""
+    """How many writes by any node changed the dict. They are counted when this node applies them, unless it is
+    catching up after its start, an outage or a pause."""
 
     p50: float | None
     """The median latency of the writes made through this node, in seconds, or None if there were none."""
@@ -73,14 +74,13 @@ class Recent:
 
 
 class _Interval:
-    """One interval: the revisions before and after it, and the number of writes by duration."""
+    """One interval: how many writes changed the dict, and the number of this node's writes by duration."""
 
-    __slots__ = ("after", "before", "histogram", "number")
+    __slots__ = ("histogram", "number", "writes")
 
-    def __init__(self, number: int, revision: int) -> None:
+    def __init__(self, number: int) -> None:
         self.number = number
-        self.before = revision
-        self.after = revision
+        self.writes = 0
         self.histogram: dict[int, int] = {}
 
 
@@ -97,18 +97,17 @@ class Statistics:
         self._elections: deque[tuple[int, str, float]] = deque(maxlen=ELECTIONS)
 
     def begin_at(self, revision: int) -> None:
-        """Start from the revision of a newly loaded state, so that earlier changes are not counted as writes."""
+        """Go on from this revision, without counting the changes that have led to it."""
         self._revision = revision
 
     def sample(self, revision: int, term: int, leader: str | None) -> None:
         """Record the revision and the leader. This must be called at least once in each interval."""
         if revision != self._revision:
-            self._current(self._clock()).after = revision  # the revision at the end of the current interval
+            self._current(self._clock()).writes += revision - self._revision  # each write raises the revision
             self._revision = revision
-        if leader != self._term_and_leader[1] or term != self._term_and_leader[0]:
+        if leader is not None and (term, leader) != self._term_and_leader:
             self._term_and_leader = (term, leader)
-            if leader is not None:
-                self._elections.append((term, leader, self._clock()))
+            self._elections.append((term, leader, self._clock()))
 
     def count(self, writes: int, since: float) -> None:
         """Record a batch of writes by this node's callers, once it has been answered. `since` is the time at which the
@@ -138,7 +137,7 @@ class Statistics:
     def _current(self, now: float) -> _Interval:
         number = int(now / INTERVAL)
         if not self._intervals or self._intervals[-1].number != number:
-            self._intervals.append(_Interval(number, self._revision))
+            self._intervals.append(_Interval(number))
         return self._intervals[-1]
 
     def recent(self) -> Recent:
@@ -153,8 +152,7 @@ class Statistics:
             if ago < INTERVALS:  # older intervals are not reported
                 p50 = _percentile(histogram, 0.5)
                 p99 = _percentile(histogram, 0.99)
-                writes = interval.after - interval.before  # each write raises the revision
-                counted.append(Counted(ago, writes, p50, p99))
+                counted.append(Counted(ago, interval.writes, p50, p99))
         elections = [Election(term, address, max(now - at, 0.0)) for term, address, at in self._elections.copy()]
         intervals_known = min(current_number - self._first + 1, INTERVALS)
         return Recent(INTERVAL, INTERVALS, intervals_known, tuple(counted), tuple(reversed(elections)))

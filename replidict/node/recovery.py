@@ -56,7 +56,6 @@ class Recovery:
         self._end_leases_of_last_run()
         self._catch_up_if_only_voter()
         self._copy.history.follow()  # lets watchers see the changes that were just applied
-        self._copy.statistics.begin_at(self._copy.machine.revision)  # those changes don't count as new writes
 
     def _skip_lost_revisions(self) -> None:
         """If this node has just created a new cluster after a loss of quorum, skip the revisions that the old cluster

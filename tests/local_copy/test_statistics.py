@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from replidict import ReplicatedDict
 from replidict.api.internals import disk_bytes_of, let_attach, recent_of
 from replidict.local_copy.statistics import ELECTIONS, INTERVAL, INTERVALS, Statistics
-from tests.support.clusters import cluster, steady_leader, wait_until
+from tests.support.clusters import cluster, open_member, steady_leader, wait_until, wire_of
+from tests.support.internals import copy_of
 
 pytestmark = pytest.mark.slow
 
@@ -63,6 +64,15 @@ def test_percentiles_are_right_to_five_percent(times: list[float]) -> None:
         assert found == pytest.approx(exact, rel=0.05)
 
 
+def test_skipped_revisions_are_not_counted_between_two_writes() -> None:
+    """The changes in a snapshot don't count as writes, even if the same interval has writes before and after it."""
+    statistics = Statistics(Clock())
+    statistics.sample(1, 1, "a:1")
+    statistics.begin_at(1000)
+    statistics.sample(1001, 1, "a:1")
+    assert [each.writes for each in statistics.recent().counted] == [2]
+
+
 def test_intervals_before_the_start_are_not_covered() -> None:
     """The statistics say how many intervals they cover: only those since the node was started."""
     clock = Clock()
@@ -76,14 +86,14 @@ def test_intervals_before_the_start_are_not_covered() -> None:
 
 def test_elections_are_remembered_the_newest_first() -> None:
     """Each election is listed with its term, even if the same node wins again. A time without a leader is not
-    listed."""
+    listed, and finding the same leader again is no election."""
     clock = Clock()
     statistics = Statistics(clock)
-    for term, leader in [(1, None), (1, "a:1"), (1, "a:1"), (1, None), (2, "b:1"), (3, "b:1")]:
+    for term, leader in [(1, None), (1, "a:1"), (1, "a:1"), (1, None), (1, "a:1"), (2, "b:1"), (3, "b:1")]:
         clock.now += 1
         statistics.sample(0, term, leader)
     assert [(each.term, each.address, each.ago) for each in statistics.recent().elections] == [
-        (3, "b:1", 0), (2, "b:1", 1), (1, "a:1", 4),
+        (3, "b:1", 0), (2, "b:1", 1), (1, "a:1", 5),
     ]  # fmt: skip
     for term in range(4, 100):
         statistics.sample(0, term, "c:1")
@@ -119,6 +129,34 @@ def test_a_restart_is_no_write(tmp_path: Path) -> None:
     with ReplicatedDict[str, str](tmp_path / "d") as d:
         d.barrier()
         assert writes(d) == 0
+
+
+def test_the_writes_that_were_missed_in_an_outage_are_not_counted(tmp_path: Path) -> None:
+    """A node that was cut off doesn't take the writes that it has missed for new ones, and neither does a process that
+    is attached to it. Both count again once they have caught up."""
+    with cluster(tmp_path) as nodes:
+        leading = steady_leader(nodes)
+        node = next(each for each in nodes if each is not leading)
+        let_attach(node)
+        addresses = [str(each.status().address) for each in nodes]
+        with open_member(tmp_path, addresses, addresses.index(str(node.status().address)), share=True) as attached:
+            attached.barrier()
+            wire_of(node).cut(node.status().peers)
+            for number in range(1000):
+                leading["k"] = number
+            wait_until(lambda: copy_of(attached).lacks_leader_for(2 * INTERVAL), "the outage has lasted")
+            wire_of(node).cut([])
+            attached.barrier()
+            new_writes = 0
+
+            def both_count() -> bool:
+                nonlocal new_writes
+                leading["k"] = "new"
+                new_writes += 1
+                return writes(node) > 0 and writes(attached) > 0
+
+            wait_until(both_count, "both count new writes")
+            assert writes(node) <= new_writes and writes(attached) <= new_writes
 
 
 def test_processes_that_share_a_node(tmp_path: Path) -> None:
