@@ -220,6 +220,25 @@ def test_streams_share_their_queries(port: int, monkeypatch: pytest.MonkeyPatch)
         assert new_source.message()["status"]["keys"] == 0
 
 
+@pytest.mark.slow
+def test_the_queries_for_an_event_are_bounded_and_shared(d, monkeypatch):
+    """However many queues there are, an event looks only into the first ones of each caller. If several callers see the
+    same queue, it is read once."""
+    monkeypatch.setattr(status_stream, "MAX_QUEUES", 2)
+    monkeypatch.setattr(status_stream, "EVERY", 0.05)
+    for prefix in (f"{team}/{number}/" for team in "ab" for number in range(10)):
+        d.queue(prefix).put("job")
+    tokens = [TOKEN, d.create_token("a", read="a/"), d.create_token("b", read="b/"), d.create_token("b2", read="b/")]
+    examined = []  # the queues of each event
+    describe = Live._describe
+    monkeypatch.setattr(Live, "_describe", lambda live: examined.append([]) or describe(live))
+    monkeypatch.setattr(status_stream, "schedule_count_of", lambda _, prefix, seconds: examined[-1].append(prefix) or 0)
+    with serving(d, token=TOKEN) as (port, _), ExitStack() as stack:
+        sources = [stack.enter_context(EventSource(port, path="/live", token=token)) for token in tokens]
+        assert [source.message()["queue_count"] for source in sources] == [20, 10, 10, 10]
+    assert sorted(max(examined, key=len)) == ["a/0/", "a/1/", "b/0/", "b/1/"]
+
+
 def test_a_stream_reports_that_its_node_has_stopped(d: Dict) -> None:
     """If the dict is closed, the stream says that its node has stopped. When the server is stopped, the stream ends."""
     with serving(d) as (port, served):
