@@ -10,7 +10,14 @@ from typing import Any
 
 from replidict.api.internals import acting_for, for_serving, undecoded
 from replidict.api.replicated_dict import ReplicatedDict
+from replidict.fsm.values.decoding import HASHED_MAX
+from replidict.fsm.values.printing import literal
 from replidict.http.limits import Bulkhead
+from replidict.http.problems import Problem
+from replidict.http.requests import body_of
+
+LITERAL = "text/x-python"
+"""The media type of a Python literal. The status page accepts it for values that JSON can't represent."""
 
 INLINE_BYTES = 16 * 1024
 """Values of up to this size together are converted in the event loop's thread."""
@@ -23,6 +30,7 @@ class StoredValues:
 
     def __init__(self, d: ReplicatedDict[Any, Any]) -> None:
         self.stored, self.decode = undecoded(for_serving(d))
+        _, self._decode_exactly = undecoded(d)
         self._for_tokens = Bulkhead("converting for tokens", threads=2, waiting=254)
         self._for_others = Bulkhead("converting", threads=2, waiting=sys.maxsize)
 
@@ -30,6 +38,16 @@ class StoredValues:
         """Start no further conversions in threads."""
         self._for_tokens.close()
         self._for_others.close()
+
+    def body(self, key: str, data: bytes, *, untrusted: bool, accepts_literal: bool) -> tuple[bytes, str]:
+        """Like `body_of`, for an encoded value. With `accepts_literal`, a value that JSON can't represent becomes a
+        literal, unless it is `untrusted` and so large that decoding it exactly could pause the node. Thread-safe."""
+        try:
+            return body_of(self.decode(key, data), untrusted)
+        except Problem:
+            if not accepts_literal or (untrusted and len(data) > HASHED_MAX):
+                raise
+        return literal(self._decode_exactly(key, data)).encode(), f"{LITERAL}; charset=utf-8"
 
     async def convert[Converted](self, stored: Iterable[bytes], call: Callable[[], Converted]) -> Converted:
         """Return the result of `call`, which converts these encoded values."""

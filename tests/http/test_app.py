@@ -136,6 +136,21 @@ def test_other_values_are_shown_as_json(d: Dict, client: TestClient) -> None:
         assert "read it with Python" in assert_problem(client.get("/kv/k"), "not-representable", 406)
 
 
+def test_only_a_client_that_accepts_a_literal_gets_one(d, client):
+    """With the Accept header of the status page, a value that JSON can't represent is sent as a Python literal, which a
+    cache must not give to other clients. All other values are sent as usual."""
+    deep = {404: "größe"}
+    for _ in range(60):
+        deep = [deep]
+    d.update({"deep": deep, "large": [deep] * 1000, "plain": (1, None)})
+    headers = {"Accept": "*/*, text/x-python"}
+    for key in ("deep", "large"):
+        response = client.get(f"/kv/{key}", headers=headers)
+        assert (response.text, response.headers["Vary"]) == (repr(d[key]), "Accept")
+        assert_problem(client.get(f"/kv/{key}", headers={"Accept": "text/*, */*"}), "not-representable", 406)
+    assert client.get("/kv/plain", headers=headers).text == "[1, null]"
+
+
 # -- keys -----------------------------------------------------------------------------------------------------------
 
 
