@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import math
 import signal
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+import psutil
 import pytest
 from selenium import webdriver
 from selenium.webdriver.common.by import By
@@ -79,6 +81,14 @@ class Browser:
         self.type("#prefix", prefix)
         self.click("#browse button")
 
+    def value_of(self, key: str) -> str:
+        """Open the first key that begins with `key`, and return what the page shows for its value."""
+        self.list_keys(key)
+        self.shows("#keys li:first-child button", key)
+        self.click("#keys button")
+        wait_until(lambda: self.text("#keys .value") != "Loading", "the value is loaded", 30)
+        return self.text("#keys .value > :last-child")
+
     def is_in_view(self, selector: str) -> bool:
         """Whether an element is displayed, and wholly on the screen."""
         script = """
@@ -142,6 +152,13 @@ def address_of(node: Dict) -> str:
 
 def time_out(*arguments: object, **options: object) -> None:
     raise ReadTimeout("the node has not answered")
+
+
+def fail_jobs(d: Dict, prefix: str, count: int, error: str) -> None:
+    jobs = d.queue(prefix)
+    for number in range(count):
+        jobs.put(number)
+        jobs.get().fail(error)
 
 
 def named_leader(rows: list[str]) -> list[str]:
@@ -492,6 +509,55 @@ def test_a_token_with_any_characters_is_checked(d, chromium):
         assert not browser.is_in_view("#token")
 
 
+@pytest.mark.parametrize("length", [65_500, 70_000, 5_000_000])
+def test_a_token_that_is_too_long_for_a_request_is_refused(d, chromium, length):
+    """A token that doesn't fit into the headers is refused like any wrong one, and is not tried again."""
+    with serving(d, token=TOKEN) as (port, _), tab(chromium, requests_fail=True) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.enter_token("x" * length)
+        wait_until(lambda: "does not accept" in browser.text("#token"), "the token is refused", 30)
+        assert browser.text("#state") == "locked" and not browser.is_in_view("#notice")
+
+
+def test_a_prefix_that_is_too_long_for_a_request_does_not_end_the_token(d, chromium):
+    """If the prefix is what makes a request too large, the page says why it has failed, and keeps its token."""
+    with serving(d, token=TOKEN) as (port, _), tab(chromium, requests_fail=True) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.enter_token(TOKEN)
+        browser.shows("#state", "live")
+        chromium.execute_script("document.getElementById('prefix').value = 'x'.repeat(70_000)")
+        browser.click("#browse button")
+        browser.shows("#keys-note.bad", "too large")
+        assert browser.text("#state") == "live"
+
+
+def test_the_queues_of_others_do_not_crowd_out_the_failed_jobs_of_a_token(d, chromium):
+    """The limit on failed jobs applies to those that the token may see."""
+    for team in range(5):
+        fail_jobs(d, f"hr/{team}/", 12, "confidential")
+    fail_jobs(d, "shop/mail/", 3, "no such address")
+    with serving(d, token=TOKEN) as (port, _), tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.enter_token(d.create_token("shop", read="shop/"))
+        browser.shows("#state", "live")
+        assert [each.strip() for each in browser.texts("#failed .error")] == ["no such address"] * 3
+        assert browser.text("#failed-count") == "" and "confidential" not in chromium.page_source
+
+
+@pytest.mark.parametrize("limit", ["MAX_QUEUES", "MAX_SCHEDULES"])
+def test_the_queues_of_others_do_not_crowd_out_the_schedules_of_a_token(d, chromium, monkeypatch, limit):
+    """The limits on queues and on schedules apply to those that the token may see."""
+    monkeypatch.setattr(status_stream, limit, 2)
+    for prefix in ("hr/1/", "hr/2/", "shop/mail/"):
+        d.queue(prefix).schedule(f"for {prefix}", "job", every=9_000_000_000).close()
+    with serving(d, token=TOKEN) as (port, _), tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.enter_token(d.create_token("shop", read="shop/"))
+        browser.shows("#state", "live")
+        assert "for shop/mail/" in browser.text("#schedules")
+        assert browser.text("#schedules-count") == "" and "hr/" not in chromium.page_source
+
+
 def test_nothing_remains_of_what_an_ended_token_could_see(d, chromium):
     """Once a token has ended, the page holds none of its data, not even hidden. The next token starts afresh."""
     d.update({"hr/salary": "confidential", "pub/menu": "soup"})
@@ -558,6 +624,40 @@ def test_a_node_that_is_cut_off_says_so_until_it_is_back(tmp_path, chromium):
         wait_until(lambda: browser.text("#members").count("unreachable") == 2, "the others are unreachable", 30)
         wire_of(nodes[0]).cut([])
         wait_until(lambda: not browser.is_in_view("#notice"), "the warning is gone", 30)
+
+
+@pytest.mark.further_cases_exhaustive
+@pytest.mark.parametrize("absence", ["killed", "paused"])
+def test_the_writes_that_a_node_has_missed_are_not_shown_as_new(tmp_path, chromium, absence):
+    """While a follower catches up, its page shows no writes per second. Afterwards, it shows the new ones."""
+    with three_served_nodes(tmp_path, flags="--election-timeout 5") as (nodes, urls):
+        leader = leader_of(urls)
+        follower = nodes[leader - 1]
+        with (
+            ReplicatedDict.connect(status(urls[leader])["address"], timeout=60) as d,
+            tab(chromium, requests_fail=True) as browser,
+        ):
+            chromium.get(f"{urls[leader - 1]}/")
+            browser.shows("#state", "live")
+            if absence == "killed":
+                follower.end(signal.SIGKILL)
+            else:
+                psutil.Process(follower.pid).suspend()
+            for number in range(600):
+                d[number] = number
+            browser.shows("#state", "not connected")
+            if absence == "killed":
+                follower.start()
+            else:
+                psutil.Process(follower.pid).resume()
+            browser.shows("#figures div:first-child", "600")
+
+            def highest_rate():
+                label = chromium.find_element(By.CSS_SELECTOR, "#writes-chart svg").get_attribute("aria-label")
+                return 0 if label.endswith("none") else float(label.split()[-3])
+
+            wait_until(lambda: d.increment("new writes") and highest_rate() > 0, "the chart has a write", 30)
+            assert highest_rate() <= d["new writes"] < 300
 
 
 def test_the_page_of_a_program_that_has_lost_its_node_is_not_live(tmp_path, chromium):
@@ -706,10 +806,40 @@ def test_a_list_that_is_cut_off_says_so(d, port, chromium, monkeypatch):
     monkeypatch.setattr(status_stream, "MAX_FAILED", 0)
     with tab(chromium) as browser:
         chromium.get(f"http://localhost:{port}/")
-        browser.shows("#schedules-title", "50 of 60")
+        browser.shows("#schedules-title", "50 of 60, the first")
         assert "0 of 1" in browser.text("#failed-title")
         monkeypatch.setattr(status_stream, "MAX_QUEUES", 0)
         browser.shows("#schedules-title", "not of all queues")
+
+
+def test_the_page_says_that_it_lists_the_oldest_failed_jobs(d, port, chromium):
+    """If not all failed jobs are listed, the page says which ones are."""
+    fail_jobs(d, "mail/", 30, "an error")
+    with tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#failed-title", "10 of 30")
+        assert "oldest" in browser.text("#failed-title")
+        assert [int(each) for each in browser.texts("#failed td:nth-child(2)")] == [*range(1, 11)]
+
+
+def test_a_failure_of_more_is_shown_beside_the_button(d, chromium):
+    """If the next keys can't be listed, the error is in view, however long the list is. It goes once they are."""
+    d.update({f"users/{number:02}": number for number in range(70)})
+    with tab(chromium, requests_fail=True) as browser:
+        with serving(d) as (port, _):
+            chromium.get(f"http://localhost:{port}/")
+            browser.shows("#state", "live")
+            browser.list_keys("users/")
+            browser.shows("#keys-note", "More are available")
+        browser.shows("#state", "not connected")
+        chromium.execute_script("scrollTo(0, document.body.scrollHeight)")
+        browser.click("#more")
+        browser.shows("#more + .bad", "Can't reach the node")
+        assert browser.is_in_view("#more + .bad") and browser.fits(360)
+        with serving(d, port=port):
+            browser.click("#more")
+            wait_until(lambda: len(browser.texts("#keys button")) == 60, "there are more keys", 30)
+            assert browser.text("#more + .bad") == ""
 
 
 def test_a_failed_request_for_keys_is_shown_where_it_was_made(d, chromium):
@@ -755,6 +885,79 @@ def test_text_in_a_value_is_shown_as_it_was_written(d, port, chromium):
         browser.click("#keys button")
         browser.shows("#keys pre", "city")
         assert browser.texts("#keys pre") == [expected]
+
+
+def test_a_value_that_json_can_not_represent_is_shown_as_a_literal(d, port, chromium):
+    """Such a value is shown as `replidict get` prints it, whatever its size, and as text."""
+    values = {
+        "codes": {404: "<b>not found</b>"},
+        "limits": {"most": math.inf, "tags": ("größe", b"\xff")},
+        "nan": math.nan,
+        "squares": {number: {number**2} for number in range(5000)},
+    }
+    d.update(values)
+    with tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#state", "live")
+        for key, value in values.items():
+            assert browser.value_of(key) == repr(value)
+        assert not browser.texts("#keys b")
+
+
+def test_the_page_points_to_the_command_for_a_value_that_could_pause_the_node(d, port, chromium):
+    """While the cluster has access tokens, a large value that JSON can't represent is refused, not shown in part."""
+    d.create_token("app", write="app/")
+    d.update({"large": dict.fromkeys(range(10_000)), "small": {404: "not found"}})
+    with tab(chromium, requests_fail=True) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#state", "live")
+        assert browser.value_of("small") == "{404: 'not found'}"
+        assert "replidict get" in browser.value_of("large")
+
+
+JOINED = [
+    "👩\u200d💻",
+    "🏳\ufe0f\u200d🌈",
+    "🏴\U000e0067\U000e0062\U000e0073\U000e0063\U000e0074\U000e007f",  # the flag of Scotland
+    "می\u200cرود",  # Persian
+    "ශ්\u200dරී",  # Sinhala
+]
+
+
+@pytest.mark.parametrize("text", JOINED, ids=["joined", "with selector", "with tags", "Persian", "Sinhala"])
+def test_an_invisible_character_that_shapes_its_text_is_not_escaped(d, port, chromium, text):
+    """Keys, names and values show an emoji or a word with a joiner as it was written. So a key that is copied from the
+    page works as a prefix."""
+    d[text] = [text]
+    with d.lock(text), tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#state", "live")
+        browser.list_keys("")
+        browser.shows("#keys-note", "1 shown")
+        assert browser.texts("#keys button") == [text]
+        assert browser.texts("#locks td:first-child")[0].strip() == text
+        browser.click("#keys button")
+        browser.shows("#keys pre", f'["{text}"]')
+
+
+def test_a_joiner_that_changes_nothing_is_escaped(d, port, chromium):
+    """A joiner or a tag can't make a second name that looks like the first."""
+    shown_by_key = {
+        "ad\u200dmin": r"ad\u200dmin",
+        "ad\u200cmin": r"ad\u200cmin",
+        "🚀\u200d🚀": r"🚀\u200d🚀",
+        "🏴\U000e0061\U000e007f": r"🏴\udb40\udc61\udb40\udc7f",
+        "می\u200c": r"می\u200c",
+        "می\u200c\u200cرود": r"می\u200c\u200cرود",
+        "در\u200cب": r"در\u200cب",  # this letter never joins the next one
+    }
+    d.update(dict.fromkeys(shown_by_key))
+    with tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#state", "live")
+        browser.list_keys("")
+        browser.shows("#keys-note", "shown")
+        assert browser.texts("#keys button") == [shown_by_key[key] for key in sorted(shown_by_key)]
 
 
 def test_invisible_characters_in_names_are_escaped(d, port, chromium):

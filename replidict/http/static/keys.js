@@ -8,16 +8,22 @@ const PAGE = 30;
 const SHOWN = 100_000; // the most characters of a text to show
 const SHOWN_BYTES = 512; // the most bytes to show of a value that is not text
 const WITHIN = 30_000; // milliseconds after which a request has failed
-const JSON_ESCAPE = /\\\\|\\ud[89ab]..\\ud[c-f]..|\\u..../g; // a backslash, a surrogate pair, or one character
+const JSON_ESCAPE = /\\\\|\\u(....)/g; // a backslash, or a code unit
+const LITERAL = "text/x-python"; // if this type is accepted, the node sends it for a value that JSON can't represent
+const KINDS = {"application/json": "Python value, as JSON", [LITERAL]: "Python value"};
+const WHY_UNSHOWN = {
+  "urn:replidict:key-absent": "This key no longer exists.",
+  "urn:replidict:not-representable": "This value is too large to show while the cluster has access tokens. Use replidict get instead.",
+};
 
 // Make the page's key browser work. It keeps to the elements that the page has now, so once those have been replaced,
 // a late answer has no effect.
 export function browser(node, onUnauthorized) {
-  const [keys, note, more] = ["keys", "keys-note", "more"].map(byId);
+  const [keys, note, more, moreProblem] = ["keys", "keys-note", "more", "more-problem"].map(byId);
   let shown = null; // the prefix of the list, when its first page arrived, and where its next page begins
   let asked = 0;
 
-  const get = (path) => node.get(path, AbortSignal.timeout(WITHIN));
+  const get = (path, headers) => node.get(path, AbortSignal.timeout(WITHIN), headers);
 
   // Return what to tell the user about a failed request. If the token was refused, also ask for another.
   function explain(error) {
@@ -35,8 +41,16 @@ export function browser(node, onUnauthorized) {
       const page = await response.json();
       if (number === asked) showPage(prefix, page, after === null);
     } catch (error) {
-      if (number === asked) setText(note, `The keys${under(prefix)} were not listed. ${explain(error)} ${summary()}`);
+      if (number === asked) showFailure(prefix, explain(error), after === null);
     }
+  }
+
+  // Show why a request has failed, at the button that has made it.
+  function showFailure(prefix, reason, isFirst) {
+    if (isFirst) {
+      setText(note, `The keys${under(prefix)} were not listed. ${reason} ${summary()}`);
+      note.classList.add("bad");
+    } else setText(moreProblem, `The next keys were not listed. ${reason}`);
   }
 
   function showPage(prefix, page, isFirst) {
@@ -46,6 +60,8 @@ export function browser(node, onUnauthorized) {
     keys.append(...rows);
     show(more, page.next !== null);
     setText(note, summary() || "No matching keys.");
+    note.classList.remove("bad");
+    setText(moreProblem, "");
     if (!isFirst) rows[0]?.querySelector("button").focus();
   }
 
@@ -72,7 +88,7 @@ export function browser(node, onUnauthorized) {
       try {
         value.replaceChildren(...(await valueOf(key)));
       } catch (error) {
-        const why = error.type === "urn:replidict:key-absent" ? "This key no longer exists." : explain(error);
+        const why = WHY_UNSHOWN[error.type] ?? explain(error);
         value.replaceChildren(element("p", {className: "bad", role: "alert"}, why));
       }
     });
@@ -83,7 +99,7 @@ export function browser(node, onUnauthorized) {
     if (key === "." || key === "..") {
       return [element("p", {}, "Browsers treat this key as a relative path, so it can't be shown here. Use replidict get instead.")];
     }
-    const response = await get(`kv/${encodeURIComponent(key)}`);
+    const response = await get(`kv/${encodeURIComponent(key)}`, {Accept: `*/*, ${LITERAL}`});
     const data = new Uint8Array(await response.arrayBuffer());
     const type = response.headers.get("Content-Type").split(";")[0];
     const [kind, text, whole] = textOf(type, data);
@@ -113,17 +129,13 @@ function textOf(type, data) {
     for (let at = 0; at < digits.length; at += 16) lines.push(digits.slice(at, at + 16).join(" "));
     return ["bytes", lines.join("\n"), data.length <= SHOWN_BYTES];
   }
-  const isJson = type === "application/json";
   const decoded = new TextDecoder().decode(data);
-  const text = isJson ? unescaped(decoded) : decoded;
-  return [isJson ? "Python value, as JSON" : "string", text.slice(0, SHOWN), text.length <= SHOWN];
+  const text = type === "application/json" ? unescaped(decoded) : decoded;
+  return [KINDS[type] ?? "string", text.slice(0, SHOWN), text.length <= SHOWN];
 }
 
-// Replace the \u escapes in JSON with their characters, except for invisible ones, as Python's `repr` does. The JSON is
-// not parsed as a whole, because that would round large numbers.
+// Replace the \u escapes in JSON with their characters, except for those that `visible` escapes. The JSON is not parsed
+// as a whole, because that would round large numbers.
 function unescaped(json) {
-  return json.replace(JSON_ESCAPE, (escape) => {
-    const character = JSON.parse(`"${escape}"`);
-    return character === "\\" || visible(character) !== character ? escape : character;
-  });
+  return visible(json.replace(JSON_ESCAPE, (escape, hex) => (hex ? String.fromCharCode(parseInt(hex, 16)) : escape)));
 }

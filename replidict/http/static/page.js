@@ -290,7 +290,7 @@ function schedules({schedules: shown, schedule_count: total, now}) {
   });
   fillTable(byId("schedules"), rows);
   show(byId("schedules-card"), total !== 0);
-  const part = total > rows.length ? `${rows.length} of ${count(total)} ·` : "";
+  const part = total > rows.length ? `${rows.length} of ${count(total)}, the first of each listed queue ·` : "";
   setText(byId("schedules-count"), total === null ? "not of all queues ·" : part);
 }
 
@@ -298,7 +298,7 @@ function failedJobs({failed_jobs: shown, failed_job_count: total}) {
   const rows = shown.map((job) => [job.prefix, String(job.number), count(job.attempts), [job.error || "–", "error"]]);
   fillTable(byId("failed"), rows);
   show(byId("failed-card"), total > 0);
-  setText(byId("failed-count"), total > rows.length ? `${rows.length} of ${count(total)}` : "");
+  setText(byId("failed-count"), total > rows.length ? `${rows.length} of ${count(total)}, the oldest of each listed queue` : "");
 }
 
 function prefixes({prefixes: shown, prefixes_as_of: asOf, prefixes_dict_bytes: counted, now, status}) {
@@ -334,7 +334,7 @@ function clients({clients: shown, client_count: total, status}) {
   show(byId("clients-card"), total !== null && (total > 0 || hasPeers));
   show(byId("clients"), total > 0);
   show(byId("clients-elsewhere"), hasPeers);
-  setText(byId("clients-count"), total > rows.length ? `${rows.length} of ${count(total)}` : total ? "" : "none");
+  setText(byId("clients-count"), total > rows.length ? `the busiest ${rows.length} of ${count(total)}` : total ? "" : "none");
 }
 
 function elections(seen) {

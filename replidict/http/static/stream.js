@@ -3,6 +3,8 @@
 
 const SILENCE = 6000; // milliseconds without an event after which the stream counts as lost
 const AGAIN = 1000; // milliseconds before connecting again
+const LONGEST_TOKEN = 64 * 1024; // all headers of a request may have this many bytes
+const BAD_HEADERS = [400, 431]; // the statuses with which the node, other servers and proxies refuse a long header
 const KEPT = `replidict token of ${location.host}${location.pathname}`;
 
 export class Unauthorized extends Error {}
@@ -12,6 +14,7 @@ class Refused extends Error {
   constructor(response, {type, title, detail}) {
     super(title && detail ? `${title}: ${detail}` : `The server answered with status ${response.status}`);
     this.type = type;
+    this.status = response.status;
   }
 }
 
@@ -41,8 +44,8 @@ export class Node {
   }
 
   // Return a successful response. Throws `Unauthorized`, or an error for `reasonOf`.
-  async get(path, signal) {
-    const headers = this.token === null ? {} : {Authorization: bearer(this.token)};
+  async get(path, signal, headers = {}) {
+    if (this.token !== null) headers = {...headers, Authorization: bearer(this.token)};
     const response = await fetch(path, {headers, signal, cache: "no-store", redirect: "error"});
     if (response.status === 401) throw new Unauthorized();
     if (!response.ok) throw new Refused(response, await response.json().catch(() => ({})));
@@ -73,6 +76,8 @@ export class Node {
       }
       if (signal.aborted) return;
       if (failure instanceof Unauthorized) throw failure;
+      // The token is the only part of this request that the user has given.
+      if (this.token !== null && BAD_HEADERS.includes(failure?.status)) throw new Unauthorized();
       onLost(reasonOf(failure));
       await new Promise((resolve) => setTimeout(resolve, AGAIN));
     }
@@ -80,9 +85,9 @@ export class Node {
 }
 
 // Return the header for a token. A header consists of bytes, which the node reads as UTF-8. It can't contain a control
-// character, so such a token is wrong.
+// character, so such a token is wrong. So is a huge one, for which the node may hang up without an answer.
 function bearer(token) {
-  if (/\p{Cc}/u.test(token)) throw new Unauthorized();
+  if (/\p{Cc}/u.test(token) || token.length > LONGEST_TOKEN) throw new Unauthorized();
   const utf8 = Array.from(new TextEncoder().encode(token), (byte) => String.fromCharCode(byte));
   return `Bearer ${utf8.join("")}`;
 }
