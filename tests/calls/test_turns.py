@@ -6,9 +6,11 @@ from unittest import mock
 import pytest
 
 from replidict import TransactionConflict
-from replidict.calls.turns import LOCK_TTL, LOSSES, Line, Turns
+from replidict.calls.turns import LOCK_TTL, LOSSES, Line, Turns, end_turns_of_tasks
+from replidict.fsm.access.rights import lock_of
 from replidict.local_copy.waiting import ThreadWaiter
 from replidict.testing import simulate
+from tests.support.aio import until
 from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 
@@ -236,3 +238,26 @@ def test_a_busy_writer_does_not_starve_a_typed_increment():
 
     simulate(workload, seconds=10, faults=(), check=lambda dicts: not dicts[0].locks())
     assert len(finished) == 2 and sorted(totals) == [*range(1, len(totals) + 1)]
+
+
+def test_a_task_that_has_lost_its_turn_to_a_blocking_call_acts_as_one_without_a_turn(d):
+    """It gives way to the next holder of the lock, and leaves the request of the calls in the line alone."""
+
+    async def dismiss_a_task():
+        task_waiter = d.aio._driver.waiter()
+        task, thread = (Turns(waiter, copy.clock() + 3600, 3600) for waiter in (task_waiter, other))
+        task.wanted = thread.wanted = {lock_of("a")}
+        assert await task_waiter.run(task.take())
+        taking = asyncio.create_task(asyncio.to_thread(other.run, thread.take()))
+        await until(lambda: other in copy.locks.lines[lock_of("a")], "the thread is in the line")
+        end_turns_of_tasks(copy.locks, lock_of("a"), asyncio.get_running_loop())
+        assert await taking
+        task.before_writes()
+        outcome = task.locked_keys(["a"]), copy.locks.asked
+        task.leave()
+        thread.leave()
+        return outcome
+
+    copy = copy_of(d)
+    other = ThreadWaiter(copy)
+    assert asyncio.run(dismiss_a_task()) == (["a"], True)
