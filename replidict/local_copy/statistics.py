@@ -2,7 +2,7 @@
 
 Rules:
 
-1. Collecting the numbers costs one comparison for each step of the node, and one count for each batch of writes.
+1. Collecting the numbers costs a few comparisons for each step of the node, and one count for each batch of writes.
 2. Only the node's thread changes the data. Readers copy it with single calls into C, so they need no lock.
 """
 
@@ -34,7 +34,7 @@ class Counted:
 
     writes: int
     """How many writes by any node changed the dict. They are counted when this node applies them, unless it is
-    catching up after its start, an outage or a pause."""
+    catching up after its start, or after an outage or a pause of more than a few seconds."""
 
     p50: float | None
     """The median latency of the writes made through this node, in seconds, or None if there were none."""

@@ -6,13 +6,14 @@ from contextlib import ExitStack
 from html.parser import HTMLParser
 from importlib.resources import files
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from starlette.applications import Starlette
 from starlette.routing import Mount
 from starlette.testclient import TestClient
 
-from replidict import Options, ReplicatedDict
+from replidict import Options, ReadTimeout, ReplicatedDict
 from replidict.http import asgi, prefixes, status_stream
 from replidict.http.status_stream import Live
 from replidict.runtime import threads
@@ -237,6 +238,41 @@ def test_the_queries_for_an_event_are_bounded_and_shared(d, monkeypatch):
         sources = [stack.enter_context(EventSource(port, path="/live", token=token)) for token in tokens]
         assert [source.message()["queue_count"] for source in sources] == [20, 10, 10, 10]
     assert sorted(max(examined, key=len)) == ["a/0/", "a/1/", "b/0/", "b/1/"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("trouble", ["slow", "failing"])
+def test_the_queues_of_a_token_do_not_hold_up_the_operators_page(d, monkeypatch, trouble):
+    """Their schedules are left out once the time for an event is used up, and an error costs nobody else a row."""
+    monkeypatch.setattr(status_stream, "MAX_QUEUES", 1)
+    monkeypatch.setattr(status_stream, "EVERY", 0.05)
+    delays = []
+    monkeypatch.setattr(status_stream, "time", Mock(wraps=time, monotonic=lambda: time.monotonic() + sum(delays)))
+
+    def count_schedules(_, prefix, seconds):
+        examined.add(prefix)
+        if prefix == "z/" and trouble == "failing":
+            raise ReadTimeout("no node has answered")
+        delays.append(seconds if trouble == "slow" else 0)
+        return 0
+
+    examined = set()
+    monkeypatch.setattr(status_stream, "schedule_count_of", count_schedules)
+    for prefix in ("a/", "z/"):
+        d.queue(prefix).put("job")
+        d.queue(prefix).get().fail("error")
+    token = d.create_token("z", read="z/")
+    with serving(d, token=TOKEN) as (port, _), ExitStack() as stack:
+        *operators, holder = (
+            stack.enter_context(EventSource(port, path="/live", token=each)) for each in [TOKEN] * 4 + [token]
+        )
+        first = holder.message()
+        assert [job["prefix"] for job in first["failed_jobs"]] == ["z/"]
+        for source in operators:
+            while (event := source.message())["now"] < first["now"]:
+                pass
+            assert (event["queue_count"], len(event["failed_jobs"])) == (2, 2)
+        assert ("z/" in examined) == (trouble == "failing")
 
 
 def test_a_stream_reports_that_its_node_has_stopped(d: Dict) -> None:

@@ -45,7 +45,7 @@ export function browser(node, onUnauthorized) {
     }
   }
 
-  // Show why a request has failed, at the button that has made it.
+  // Show why a request has failed, at the button that made it.
   function showFailure(prefix, reason, isFirst) {
     if (isFirst) {
       setText(note, `The keys${under(prefix)} were not listed. ${reason} ${summary()}`);
