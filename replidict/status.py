@@ -74,7 +74,7 @@ class Status:
 
     feature_level: int = 1
     """The feature level of the cluster. It limits the available operations to those that every member's release
-    supports. It is 8 with release 2.0.0, and 9 with 3.0.0."""
+    supports. It is 8 with release 2.0.0, 9 with 3.0.0, and 10 from 3.1.0 on."""
 
     watchers: int = 0
     """The number of open watches in this process. If this process runs the node, the watches of attached processes are

@@ -42,6 +42,7 @@ SCOPE = [
     "fsm/transactions.py", "fsm/arithmetic.py", "fsm/access/guard.py", "local_copy/locks.py", "local_copy/leases.py",
     "local_copy/watch_history.py", "calls/read_set.py", "client/partial_copy.py", "node/serving/pending_queries.py",
     "node/serving/effect_feed.py", "storage/archive/replay.py", "fsm/key_runs.py", "fsm/key_index.py",
+    "fsm/increments.py",
 ]  # fmt: skip
 
 ALL_TIERS = ["tests/raft", "tests/local_copy", "tests/storage", "tests/simulator"]
