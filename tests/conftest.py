@@ -24,6 +24,7 @@ try:
     from replidict.storage import write_ahead_log
     from tests.support.clusters import KINDS, MAIN_KINDS, QUICK, Dict, Opener, alone, opener
     from tests.support.descriptors import open_descriptors, opened_since
+    from tests.support.ports import claiming_ports
     from tests.support.wire import Certificates
     from tests.support.wire_nets import Net, a_net
 except ModuleNotFoundError as error:
@@ -125,6 +126,20 @@ def no_leaks(request: pytest.FixtureRequest) -> Iterator[None]:
             break
         time.sleep(0.01)
     assert not any(left), f"left behind: {left}"
+
+
+@pytest.fixture(autouse=True, scope="module")
+def ports_of_the_module() -> Iterator[None]:
+    """Keep other tests from taking the ports of a module's fixtures."""
+    with claiming_ports():
+        yield
+
+
+@pytest.fixture(autouse=True)
+def ports_of_the_test() -> Iterator[None]:
+    """Keep other tests from taking this test's ports."""
+    with claiming_ports():
+        yield
 
 
 @pytest.fixture

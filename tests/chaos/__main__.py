@@ -30,6 +30,8 @@ import tempfile
 from importlib import import_module
 from pathlib import Path
 
+from tests.support.ports import claiming_ports
+
 type Option = tuple[str, object, str | None]
 """A flag, its default and its help."""
 
@@ -103,7 +105,7 @@ def main() -> int:
     name = options.pop("name")
     file = options.pop("json")
     print(f"{name}: {options}", flush=True)
-    with tempfile.TemporaryDirectory(prefix=f"replidict-{name}-") as directory:
+    with tempfile.TemporaryDirectory(prefix=f"replidict-{name}-") as directory, claiming_ports():
         found = import_module(f"tests.chaos.{name}").run(Path(directory), **options)
     text = json.dumps({"name": name, **found}, indent=2)
     print(text)

@@ -20,8 +20,8 @@ from typing import Any
 
 from replidict import DictFull, NotCommitted, OutcomeUnknown, ReplicatedDict
 from replidict.options import MiB
+from replidict.testing.cluster import free_addresses
 from tests.support.clusters import Dict
-from tests.support.processes import own_addresses
 
 NODE = """
 import logging, resource, sys
@@ -141,7 +141,7 @@ def _exercise(root: Path, members: list[Member], addresses: list[str], kind: str
 
 
 def _run_one(root: Path, kind: str, memory: int, limit: str, rounds: int) -> dict[str, Any]:
-    addresses = own_addresses(3)
+    addresses = free_addresses(3)
     done = threading.Event()
     retain = 20_000 if kind in ("large", "huge") and rounds else 5  # the log of tiny values is too short otherwise
     members: list[Member] = []

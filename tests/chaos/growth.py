@@ -14,11 +14,12 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
+from replidict.testing.cluster import free_addresses
 from tests.chaos.account import Account
 from tests.chaos.faults import CHANGE_WITHIN, removed, voters
 from tests.chaos.loops import Loops
 from tests.support.clusters import wait_until
-from tests.support.processes import Process, equal_copies, leader, own_addresses
+from tests.support.processes import Process, equal_copies, leader
 
 TIMEOUT = 10.0  # seconds for each operation
 CLIENTS = 2  # number of writers on each node
@@ -70,7 +71,7 @@ class Life(Account):
         super().__init__()
         self.nodes = [
             Process(root / f"n{number}", address, timeout=30, options={"log_retain": 500})
-            for number, address in enumerate(own_addresses(most))
+            for number, address in enumerate(free_addresses(most))
         ]
         self.members = [self.nodes[0].start()]
         self.kills: Counter[str] = Counter()

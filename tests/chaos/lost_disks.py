@@ -10,17 +10,18 @@ import time
 from pathlib import Path
 from typing import Any
 
+from replidict.testing.cluster import free_addresses
 from tests.chaos.account import Account, distribution
 from tests.chaos.faults import CHANGE_WITHIN
 from tests.chaos.writes import COUNTERS, Clients
 from tests.support.clusters import wait_until
 from tests.support.linearizability import check
-from tests.support.processes import Process, equal_copies, own_addresses, start_all
+from tests.support.processes import Process, equal_copies, start_all
 from tests.support.wire import SECRET, Certificates
 
 
 def _protected_nodes(root: Path, mode: str) -> list[Process]:
-    addresses = own_addresses(3)
+    addresses = free_addresses(3)
     # The log is short, so that an emptied node needs a snapshot.
     nodes = [Process(root / f"n{n}", each, addresses, options={"log_retain": 500}) for n, each in enumerate(addresses)]
     tls = Certificates(root).issue("node", addresses[0].partition(":")[0])

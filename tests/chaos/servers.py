@@ -16,12 +16,13 @@ from pathlib import Path
 from typing import Any
 
 from replidict import ReplicatedDict
+from replidict.testing.cluster import free_addresses
 from tests.chaos.account import Account
 from tests.chaos.shared import QUICK, check
 from tests.chaos.work import read
 from tests.chaos.workers import READY, TIMEOUT, Clients, HostOfWorkers
 from tests.support.clusters import wait_until
-from tests.support.processes import ROOT, own_addresses
+from tests.support.processes import ROOT
 
 EVERY = 1.0
 """Seconds between two kills."""
@@ -77,7 +78,7 @@ def run(root: Path, *, seconds: float, seed: int, only: str = "") -> dict[str, A
 def _serve(
     root: Path, name: str, seconds: float, rng: random.Random, how: tuple[signal.Signals, bool]
 ) -> dict[str, Any]:
-    (address,) = own_addresses(1)
+    (address,) = free_addresses(1)
     (config := root / "patched.py").write_text("from gevent import monkey\nmonkey.patch_all()\n")
     named = dict(zip(("HOST", "PORT"), address.rsplit(":", 1), strict=True), ADDRESS=address, CONFIG=str(config))
     host = HostOfWorkers(root, 0, address)

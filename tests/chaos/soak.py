@@ -23,9 +23,9 @@ from statistics import median
 from typing import Any
 
 from replidict import Options, ReplicatedDict, ReplidictError
+from replidict.testing.cluster import free_addresses
 from tests.support.clusters import Dict
 from tests.support.every_call import PREFIXES
-from tests.support.processes import own_addresses
 from tests.support.share import node_pid
 from tests.support.wire import SECRET
 
@@ -103,7 +103,7 @@ def _disk_mib(folder: Path) -> float:
 
 
 def _change_members(root: Path, d: Dict, addresses: list[str], number: int) -> None:
-    (address,) = own_addresses(1)
+    (address,) = free_addresses(1)
     how: dict[str, Any] = {"options": Options(**OPTIONS), "timeout": TIMEOUT}
     with ReplicatedDict(root / "guest", address=address, join=addresses[0], secret=SECRET, **how) as guest:
         guest.barrier()
@@ -142,7 +142,7 @@ def _start(root: Path, stack: ExitStack, addresses: list[str], cycle: float) -> 
 
 def run(root: Path, seconds: float = 600.0, pause: float = 1.0) -> dict[str, Any]:
     """Return the median of each figure in each quarter of the run. `pause` is the time between two rounds."""
-    addresses = own_addresses(3)
+    addresses = free_addresses(3)
     cycle = max(seconds / 60, 10.0)
     samples: Samples = defaultdict(list)
     rounds = 0

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from replidict import ReplicatedDict
+from replidict.testing.cluster import free_addresses
 from tests.chaos import crowd
 from tests.chaos.account import Account
 from tests.chaos.connected import check, run
@@ -15,7 +16,7 @@ from tests.chaos.work import Call, Journals, Note
 from tests.chaos.workers import TIMEOUT, Clients, HostOfWorkers
 from tests.support.clusters import wait_until
 from tests.support.namespaces import skip_without_namespaces
-from tests.support.processes import leader, own_addresses, processes, start_all
+from tests.support.processes import leader, processes, start_all
 
 pytestmark = pytest.mark.slow
 
@@ -46,7 +47,7 @@ def test_gunicorn(tmp_path, preload):
     view goes back, and the server stops when it is told to."""
     with processes(tmp_path) as nodes:
         addresses = [node.address for node in nodes]
-        host = HostOfWorkers(tmp_path, 0, own_addresses(1)[0], connect=addresses, timeout=TIMEOUT)
+        host = HostOfWorkers(tmp_path, 0, free_addresses(1)[0], connect=addresses, timeout=TIMEOUT)
         try:
             host.start([sys.executable, "-m", "gunicorn", "--workers", "2", "--bind", host.address, *preload, WSGI])
             wait_until(lambda: "value" in host.ask("/held"), "gunicorn serves", TIMEOUT)

@@ -23,10 +23,11 @@ from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
 from replidict import ReplicatedDict
+from replidict.testing.cluster import free_addresses
 from tests.chaos.account import Account, distribution
 from tests.chaos.loops import Loops
 from tests.support.clusters import wait_until
-from tests.support.processes import ROOT, is_idle, own_addresses
+from tests.support.processes import ROOT, is_idle
 from tests.support.share import is_alive, kill_node, left_nothing_behind, node_processes
 
 TIMEOUT = 60.0
@@ -226,8 +227,8 @@ def served_again(served: Sequence[Served], kill: Kill, kills: list[Kill], every:
 @contextmanager
 def hosts_of_workers(root: Path, workers: int) -> Iterator[list[HostOfWorkers]]:
     """Start three hosts, and wait until they serve. They are stopped at the end."""
-    addresses = own_addresses(3)
-    http_addresses = own_addresses(3)
+    addresses = free_addresses(3)
+    http_addresses = free_addresses(3)
     with ExitStack() as stack:
         hosts = []
         for number, address in enumerate(addresses):

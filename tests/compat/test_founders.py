@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from replidict.testing.cluster import free_addresses
 from replidict.version import LEVEL
 from tests.chaos.faults import voters
 from tests.compat import old_release
 from tests.support.clusters import wait_until
-from tests.support.processes import ROOT, Process, equal_copies, leader, own_addresses, start_all
+from tests.support.processes import ROOT, Process, equal_copies, leader, start_all
 from tests.support.wire import SECRET
 
 pytestmark = pytest.mark.slow
@@ -19,7 +20,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[list[Process]]:
     """Three nodes of an earlier release with the same `peers=`, which are not started yet."""
-    addresses = own_addresses(3)
+    addresses = free_addresses(3)
     nodes = [Process(tmp_path / f"n{number}", address, addresses) for number, address in enumerate(addresses)]
     for node in nodes:
         node.tree = old_release.sources(old_release.LOWER)

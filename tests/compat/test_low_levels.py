@@ -16,13 +16,14 @@ from replidict.contrib.cachelib import ReplidictCache
 from replidict.contrib.old_deadlines import DEADLINES
 from replidict.storage.directory import level_of
 from replidict.storage.offline import inspect
+from replidict.testing.cluster import free_addresses
 from replidict.version import LEVEL, OLDEST
 from tests.compat.old_release import sources
 from tests.compat.recordings import content_of, expected, unpacked
 from tests.support.adapters import django_cache
 from tests.support.adapters import downtime as downtime
 from tests.support.clusters import wait_until
-from tests.support.processes import Process, own_addresses, start_all, wait_for_equal_digests
+from tests.support.processes import Process, start_all, wait_for_equal_digests
 
 pytestmark = pytest.mark.slow
 
@@ -74,7 +75,7 @@ def stopped_cluster(root, stack):
     """Return the description of a recorded cluster, its members, and the free addresses at which they will listen."""
     recorded = json.loads((root / "expected.json").read_text())
     addresses = recorded["addresses"]
-    via = dict(zip(addresses, own_addresses(3), strict=True))
+    via = dict(zip(addresses, free_addresses(3), strict=True))
     nodes = [Process(root / f"n{number}", own, addresses, via=via, timeout=60) for number, own in enumerate(addresses)]
     for node in nodes:
         node.listen_at(via[node.address])
@@ -143,7 +144,7 @@ def left_by_1_3_3(path, statements, address=None):
 
 def test_a_lock_that_a_sub_dict_took_at_level_7_is_the_whole_dicts(tmp_path):
     """It has no prefix in its name. It stays held, and can be broken."""
-    [address] = own_addresses(1)
+    [address] = free_addresses(1)
     take = f"c = d.connect({address!r}, timeout=60); (lock := c.sub('a/').lock('x', ttl=3600)).acquire()"
     with ReplicatedDict(left_by_1_3_3(tmp_path, take, address), address=address, timeout=60) as d:
         assert not d.lock("x").acquire(blocking=False)

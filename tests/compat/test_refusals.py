@@ -10,12 +10,13 @@ import pytest
 
 from replidict import NotCommitted, ReplicatedDict, ReplidictError, StorageError
 from replidict.api.internals import core_of, let_attach
+from replidict.testing.cluster import free_addresses
 from replidict.version import OLDEST, THIS
 from tests.compat.old_release import PEERS, sources
 from tests.support.clusters import cluster, wait_until
 from tests.support.command import run
 from tests.support.internals import runner_of
-from tests.support.processes import ROOT, Process, equal_copies, leader, own_addresses, start_all
+from tests.support.processes import ROOT, Process, equal_copies, leader, start_all
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +55,7 @@ def test_an_old_program_is_refused(tmp_path, caplog, release, program):
         let_attach(node)
         node["k"] = "new"
         before = node.status()
-        command = [sys.executable, "-c", header + program, runner_of(node).path, before.address, *own_addresses(1)]
+        command = [sys.executable, "-c", header + program, runner_of(node).path, before.address, *free_addresses(1)]
         done = subprocess.run(command, cwd=sources(release), capture_output=True, text=True, timeout=120, check=False)
         assert done.returncode != 0 and refusal_of(release) in done.stderr, done.stderr
         wait_until(lambda: refusal_of(release) in caplog.text, "the node has logged it", 10)
@@ -67,7 +68,7 @@ def test_an_old_program_is_refused(tmp_path, caplog, release, program):
 def test_an_old_member_is_refused(tmp_path, capfd, release):
     """A member that is upgraded past 2.0.0 and the old members name each other's release. The old ones go on without
     it, until the upgraded ones are the majority."""
-    addresses = own_addresses(3)
+    addresses = free_addresses(3)
     nodes = [Process(tmp_path / f"n{n}", own, set(addresses) - {own}, timeout=60) for n, own in enumerate(addresses)]
     try:
         for node in nodes:
@@ -108,7 +109,7 @@ def upgrade(node):
 @pytest.mark.parametrize("release", TOO_OLD)
 def test_an_old_node_is_refused(tmp_path, release):
     """A program or command of this release names the node that has to be upgraded."""
-    (address,) = own_addresses(1)
+    (address,) = free_addresses(1)
     node = Process(tmp_path, address)
     node.tree = sources(release)
     try:
@@ -125,7 +126,7 @@ def test_an_old_node_is_refused(tmp_path, release):
 def test_a_program_cannot_write_to_a_node_at_level_7(tmp_path, caplog):
     """It can read. Its writes, and the command `lock`, fail with what holds the level. A call without a timeout logs
     that, and goes on once the level has risen."""
-    (address,) = own_addresses(1)
+    (address,) = free_addresses(1)
     node = Process(tmp_path, address, options={"max_feature_level": 7})
     node.tree = sources("2.0.0")
     why = "has max_feature_level=7: to finish the upgrade"
@@ -157,7 +158,7 @@ def test_a_program_cannot_write_to_a_node_at_level_7(tmp_path, caplog):
 def test_an_old_node_that_may_have_the_same_dict_is_not_taken_for_silence(tmp_path, origin):
     """A restored node, or a copy of a directory at a new address, doesn't open beside it. It opens once that node has
     stopped."""
-    old_address, address = addresses = own_addresses(2)
+    old_address, address = addresses = free_addresses(2)
     old = Process(tmp_path / "old", old_address)
     old.tree = sources("1.3.3")
     old.discover([old_address], voter_count=1)

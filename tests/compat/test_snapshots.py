@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from replidict.testing.cluster import free_addresses
 from tests.compat import old_release
-from tests.support.processes import ROOT, Process, equal_copies, leader, own_addresses, start_all
+from tests.support.processes import ROOT, Process, equal_copies, leader, start_all
 
 pytestmark = pytest.mark.slow
 
@@ -16,7 +17,7 @@ pytestmark = pytest.mark.slow
 def test_a_follower_installs_a_snapshot_of_another_release(tmp_path: Path, release: str, old: str) -> None:
     """A follower that has fallen behind catches up from a snapshot, whether it or its leader runs an earlier
     release."""
-    addresses = own_addresses(3)
+    addresses = free_addresses(3)
     nodes = [
         Process(tmp_path / f"n{number}", address, set(addresses) - {address}, options={"log_retain": 2})
         for number, address in enumerate(addresses)

@@ -24,6 +24,7 @@ from replidict.fsm import commands as cmd
 from replidict.node.feature_level import PROGRAMS_WAIT
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.recovery import survivors
+from replidict.testing.cluster import free_addresses
 from replidict.version import LEVEL, OLDEST, __version__
 from tests.compat import old_release
 from tests.compat.old_release import EARLIER_LEVELS, LOWER, PREVIOUS
@@ -34,7 +35,6 @@ from tests.support.processes import (
     Refused,
     equal_copies,
     leader,
-    own_addresses,
     start_all,
     wait_for_equal_digests,
 )
@@ -154,7 +154,7 @@ def refusal_of_new_write(node: Process) -> str:
 @pytest.mark.parametrize("releases", [(PREVIOUS, None, PREVIOUS), (None, PREVIOUS, None)], ids=["one new", "two new"])
 def test_a_mixed_cluster_fails_over(make: Nodes, releases: tuple[str | None, ...]) -> None:
     """Whichever node leads and is killed, the other two elect a leader and keep every write."""
-    addresses = sorted(own_addresses(3))  # so that a new node meets an old one with a lower and a higher address
+    addresses = sorted(free_addresses(3))  # so that a new node meets an old one with a lower and a higher address
     nodes = make.cluster(addresses, PREVIOUS)
     for node, release in zip(nodes, releases, strict=True):
         if release is None:
@@ -174,7 +174,7 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(make: Nodes, leader_first
     """While old and new nodes run side by side, no acknowledged write is lost, all copies are equal, and writes stop
     for no longer than an election takes. Until the last node is upgraded, writes that the old nodes don't know are
     refused, and the error names these nodes and their release. After that, they work on every node."""
-    nodes = make.cluster(own_addresses(3))
+    nodes = make.cluster(free_addresses(3))
     first = leader(nodes)
     order = [first, *(node for node in nodes if node is not first)]
     if not leader_first:
@@ -253,7 +253,7 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
     monkeypatch.setattr(cmd.Take, "level", LEVEL)
     make.on_open = [("replidict.api.internals", "let_attach")]
     make.programs_wait = PROGRAMS_WAIT
-    addresses = own_addresses(3)
+    addresses = free_addresses(3)
     nodes = make.cluster(addresses)
     with (
         ReplicatedDict.connect(addresses, secret=SECRET, timeout=60) as connected,
@@ -310,7 +310,7 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
 def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes, release: str) -> None:
     """An old node leads a new one in a cluster with a low level. The new node's `max_feature_level` is the old
     release's level, and the cluster reaches that level."""
-    first, second = own_addresses(2)
+    first, second = free_addresses(2)
     old = make.new(release, first, [second])
     new = make.new(release, second, [first])
     low = EARLIER_LEVELS[release] - 1
@@ -328,7 +328,7 @@ def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes, re
 def test_an_upgraded_cluster_adopts_discover_under_load(make: Nodes) -> None:
     """One node gets `discover=` with its upgrade, and the others in a second restart. Then the cluster replaces its
     killed leader with a standby, and survives another kill. Nobody runs a command, and no write is lost."""
-    addresses = own_addresses(4)
+    addresses = free_addresses(4)
     nodes = make.cluster(addresses[:3])
     standby = make.new(None, addresses[3])
     with Load(nodes) as load:
@@ -408,7 +408,7 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, re
     """With `max_feature_level`, a fully upgraded cluster can be rolled back and upgraded again. Connected programs of
     both releases get no error in the meantime, and each of their writes is applied once."""
     make.secret = SECRET
-    addresses = own_addresses(3)
+    addresses = free_addresses(3)
     previous = old_release.sources(release)
     counts = dict[str, int]()
     nodes = make.cluster(addresses, release)
@@ -474,7 +474,7 @@ def test_a_new_cluster_keeps_the_way_back_open(make: Nodes, release: str, tmp_pa
 def test_the_way_back_under_load(make: Nodes, release: str, options: dict[str, int]) -> None:
     """A cluster is upgraded and rolled back node by node, while all its nodes write. That needs `max_feature_level`
     only if the earlier release has a lower level."""
-    nodes = make.cluster(own_addresses(3), release)
+    nodes = make.cluster(free_addresses(3), release)
     with Load(nodes) as load:
         for tree in (ROOT, old_release.sources(release)):
             for node in nodes:
@@ -496,7 +496,7 @@ def test_an_unfinished_upgrade_to_the_oldest_release_is_not_cut_short(make: Node
     of a cluster at level 7 reads, but is not ready, and its writes say what to finish. Even as the leader, it leaves
     the level alone, and the others go on writing. Once nothing holds the level, all nodes write."""
     make.secret = SECRET
-    addresses = own_addresses(3)
+    addresses = free_addresses(3)
     nodes = [make.new(OLDEST.version, own, set(addresses) - {own}) for own in addresses]
     upgraded, holder, other = nodes
     for node in (upgraded, holder):
@@ -587,7 +587,7 @@ def command(tree: Path, node: Process, *arguments: str) -> subprocess.CompletedP
 def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes, release: str) -> None:
     """The `replidict` command of either release can read from nodes of either release, and write to them. Neither node
     ignores `--fence` or a bound."""
-    nodes = make.cluster(own_addresses(2), release)
+    nodes = make.cluster(free_addresses(2), release)
     upgrade(nodes[1], kill=False)
     for tree in (ROOT, old_release.sources(release)):
         for node in nodes:
@@ -611,11 +611,11 @@ def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes, releas
 def test_an_old_release_can_not_join_a_raised_cluster(make: Nodes) -> None:
     """A node of an old release can't join after the feature level was raised, and the error says what to do. Once
     upgraded, it can join with the same directory."""
-    nodes = make.cluster(own_addresses(3))
+    nodes = make.cluster(free_addresses(3))
     for node in nodes:
         upgrade(node, kill=False)
     wait_until_raised(nodes[0])
-    newcomer = make.new(LOWER, own_addresses(1)[0])
+    newcomer = make.new(LOWER, free_addresses(1)[0])
     newcomer.join(str(nodes[0].address))
     with pytest.raises(Refused, match=f"{newcomer.address} runs replidict {LOWER}.*level {LEVEL}: upgrade replidict"):
         newcomer.start()
@@ -629,9 +629,9 @@ def test_an_old_release_can_not_join_a_raised_cluster(make: Nodes) -> None:
 def test_old_and_new_nodes_join_a_cluster_that_is_not_raised(make: Nodes) -> None:
     """A new node can join through an old member, and an old node through a new member. The feature level is not raised
     before all nodes are upgraded."""
-    nodes = make.cluster(own_addresses(2))
+    nodes = make.cluster(free_addresses(2))
     upgrade(nodes[1], kill=False)
-    joiners = [make.new(release, own_addresses(1)[0]) for release in (None, LOWER)]
+    joiners = [make.new(release, free_addresses(1)[0]) for release in (None, LOWER)]
     for joiner, member in zip(joiners, nodes, strict=True):
         joiner.join(str(member.address))
         start_all([joiner])

@@ -35,10 +35,10 @@ from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME, identity_of, level_of
 from replidict.storage.high_water_mark import HighWaterMark, read_mark
 from replidict.storage.write_ahead_log import WriteAheadLog, check_wal
+from replidict.testing.cluster import free_addresses
 from tests.support.clusters import no_descriptor_left, wait_until
 from tests.support.internals import copy_of, runner_of
 from tests.support.platforms import needs_linux
-from tests.support.processes import own_addresses
 from tests.support.storage import (
     FRAME,
     WAL,
@@ -139,7 +139,7 @@ def test_a_change_of_the_members_in_flight_has_an_unknown_outcome(tmp_path, monk
     """If the disk fails during `add_peer`, the error is both a `StorageError` and `OutcomeUnknown`, and keeps that type
     when sent to another process.
     """
-    own, other = own_addresses(2)
+    own, other = free_addresses(2)
     with ReplicatedDict(tmp_path, address=own) as d:
         wait_until(lambda: d.status().max_dict_bytes is not None, "the node has nothing else to log")
         monkeypatch.setattr(HighWaterMark, "note", Mock(side_effect=FAILED))

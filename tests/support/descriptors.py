@@ -7,6 +7,7 @@ import sys
 from replidict.local_copy.runner import open_runners
 from replidict.node.lifecycle.node_runner import NodeRunner
 from replidict.transport.tcp_transport import TcpTransport
+from tests.support.ports import claim_descriptors
 
 
 def _name_of(descriptor: int) -> str:
@@ -23,7 +24,7 @@ def _name_of(descriptor: int) -> str:
 
 
 def open_descriptors() -> set[tuple[str, str]]:
-    """Return the number and the name of each open descriptor. Windows can't list them."""
+    """Return the number and the name of each open descriptor, except the claims of ports. Windows can't list them."""
     found = set()
     if sys.platform == "win32":
         return found
@@ -32,7 +33,8 @@ def open_descriptors() -> set[tuple[str, str]]:
             found.add((descriptor, _name_of(int(descriptor))))
         except OSError:
             pass  # the descriptor with which the directory was listed
-    return found
+    claims = claim_descriptors()
+    return {(descriptor, name) for descriptor, name in found if int(descriptor) not in claims}
 
 
 def _between_members() -> set[str]:

@@ -9,7 +9,6 @@ Signals are only sent to processes that were started here, by process id.
 
 import json
 import os
-import random
 import signal
 import subprocess
 import sys
@@ -324,9 +323,9 @@ class Network:
 
     def __init__(self, count: int) -> None:
         """Create the proxies for `count` nodes at `addresses`."""
-        self.addresses = own_addresses(count)
+        self.addresses = free_addresses(count)
         pairs = [(caller, called) for caller in self.addresses for called in self.addresses if caller != called]
-        fronts = own_addresses(len(pairs))
+        fronts = free_addresses(len(pairs))
         self._via = dict(zip(pairs, fronts, strict=True))
         self._child = _Child(
             "network", json.dumps([[*pair, front] for pair, front in self._via.items()])
@@ -394,23 +393,13 @@ def command_lines() -> dict[int, list[str]]:
     return found
 
 
-def own_addresses(count: int) -> list[str]:
-    """Return addresses on a loopback host that no other test uses, so that a node that was down finds its port free.
-    Other systems than Linux have only one such host."""
-    if sys.platform != "linux":
-        return free_addresses(count)
-    host = ".".join(["127", *(str(random.SystemRandom().randrange(1, 255)) for _ in range(3))])
-    # These ports are below those of `free_addresses`, on which a test may listen for all hosts.
-    return [f"{host}:{port}" for port in range(14_000, 14_000 + count)]
-
-
 @contextmanager
 def processes(
     root: Path, count: int = 3, *, network: Network | None = None, **arguments: Any
 ) -> Iterator[list[Process]]:
     """Start `count` nodes, each as a process, and wait until they are ready. With a network, they use its addresses and
     proxies."""
-    addresses = network.addresses if network else own_addresses(count) if count > 1 else []
+    addresses = network.addresses if network else free_addresses(count) if count > 1 else []
     nodes = [
         Process(
             root / f"n{number}",

@@ -19,13 +19,13 @@ from typing import Any, Literal
 from unittest import mock
 
 from replidict import Options, ReplidictError
+from replidict.testing.cluster import free_addresses
 from tests.chaos.account import Account
 from tests.chaos.power.disk import Cut, Disk, Inode, Operation, Sync, Write
 from tests.chaos.power.file_system import Record, recording
 from tests.chaos.power.ledger import Acknowledged, Ledger, Phase
 from tests.chaos.power.stories import STORIES
 from tests.chaos.power.story import Story
-from tests.support.processes import own_addresses
 from tests.support.storage import directory_in_memory
 
 LARGE_SYNC = "large sync"
@@ -108,7 +108,7 @@ def run(
     cuts_per_weight = cuts / sum(story.weight for story in stories.values())
     made: Counter[str] = Counter()
     for name, story in stories.items():
-        addresses = own_addresses(3)
+        addresses = free_addresses(3)
         with recording(root / name) as record:
             story(root / name, addresses, options).play()
         points = choose_points(record, math.ceil(cuts_per_weight * story.weight), where, rng)

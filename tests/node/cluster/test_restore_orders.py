@@ -17,8 +17,8 @@ from itertools import product
 import pytest
 
 from replidict import NotCommitted, RemovedError
+from replidict.testing.cluster import free_addresses
 from tests.support.clusters import leader_of
-from tests.support.processes import own_addresses
 from tests.support.restores import ALL, Machines
 
 STATES = "HSDERC"
@@ -110,7 +110,7 @@ class Order:
 
 def play(root, letters, together):
     """Play and check an order."""
-    with closing(Machines(root / letters, own_addresses(3))) as machines:
+    with closing(Machines(root / letters, free_addresses(3))) as machines:
         order = Order(machines, letters)
         order.prepare()
         order.play(together)
