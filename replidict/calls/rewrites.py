@@ -18,12 +18,12 @@ from typing import Protocol
 from replidict.calls.answers import ask_query
 from replidict.errors import HistoryLost, ReadTimeout
 from replidict.fsm import commands as cmd
-from replidict.fsm.outcomes import KeyChange
+from replidict.fsm.outcomes import KeyChange, place_of
 from replidict.fsm.queues import JobRecord, key_of
 from replidict.fsm.values.equality import canonical_key
 from replidict.local_copy.calls import deletes_in
 from replidict.local_copy.waiting import ANSWER_TIME, Steps, Waiter
-from replidict.local_copy.watch_history import Interest, place_of
+from replidict.local_copy.watch_history import Interest
 from replidict.messages.queries import NOTHING_BUT_ORDER
 from replidict.runtime.cancellation import give_up_if_cancelled
 from replidict.runtime.logging_thread import Logger

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, overload, override
 import msgspec
 
 from replidict.fsm import commands as cmd
+from replidict.fsm.values.equality import canonical_key
 from replidict.runtime.long_work import with_keep_alive
 
 # -- command outcomes -------------------------------------------------------------------------------------------------
@@ -126,6 +127,12 @@ class WithKey(msgspec.Struct, frozen=True, gc=False):
         """Return the stored str in place of the equal canonical `key`, so that only one of them stays in memory. If the
         key is stored as bytes, return `key`."""
         return self.stored_key if type(self.stored_key) is str else key
+
+
+def place_of(item: WithKey) -> Hashable:
+    """Return the canonical key of an item or a change (see `fsm.values.equality`)."""
+    key = item.stored_key
+    return key if isinstance(key, str) else canonical_key(key)
 
 
 class Item(WithKey, frozen=True, gc=False):

@@ -19,9 +19,9 @@ from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import Access
 from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.fsm.key_map import KeyMap
-from replidict.fsm.outcomes import Item
+from replidict.fsm.outcomes import Item, place_of
 from replidict.fsm.size.growth import KeyGrowth, total_of
-from replidict.fsm.size.quotas import QUOTA_ROW, Account, QuotaRow, QuotaTable, accounts_in, key_in
+from replidict.fsm.size.quotas import QUOTA_ROW, Account, QuotaRow, QuotaTable, accounts_in
 from replidict.runtime.long_work import keep_alive, with_keep_alive
 from replidict.text import brief
 
@@ -186,7 +186,7 @@ class Evictor:
         for item in account.evictable:
             if freed >= needed or not budget:
                 break
-            if (key := key_in(item)) not in spared:
+            if (key := place_of(item)) not in spared:
                 victims[key] = item
                 freed += table.weigh(item)
                 budget -= 1

@@ -26,11 +26,10 @@ import msgspec
 from replidict.fsm.clock import NO_LEASE
 from replidict.fsm.coordination import CoordinationState
 from replidict.fsm.key_range import prefix_end
-from replidict.fsm.outcomes import Item
+from replidict.fsm.outcomes import Item, place_of
 from replidict.fsm.queues import DIGITS, JOB_BYTES, SCHEDULES, JobRecord, is_numbered, key_of
 from replidict.fsm.size.weights import weights_at
 from replidict.fsm.size.write_order import WriteOrder
-from replidict.fsm.values.equality import canonical_key
 from replidict.runtime.long_work import with_keep_alive
 
 QUOTA_ROW = "quota:"
@@ -74,12 +73,6 @@ def accounts_in(rows: Mapping[str, bytes]) -> list[Account]:
         for name, data in with_keep_alive(rows.items())
         if name.startswith(QUOTA_ROW)
     ]
-
-
-def key_in(item: Item) -> Hashable:
-    """Return the canonical key of an item."""
-    key = item.stored_key
-    return key if isinstance(key, str) else canonical_key(key)
 
 
 def _ends_in_id(key: str) -> bool:
@@ -275,7 +268,7 @@ class QuotaTable:
 
     def before_removal(self, item: Item) -> None:
         """Subtract a key that is being removed, and still has its ttl."""
-        key = key_in(item)
+        key = place_of(item)
         if (account := self.account_of(key)) and key not in self._changing:
             self._subtract(account, item)
 
