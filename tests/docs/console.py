@@ -24,8 +24,6 @@ from tests.support.serving import ROOT, environment
 
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 PORT = re.compile(r"\b[89]00\d\b")
-OWN_PORTS = range(32_000, 32_768)
-"""No other test uses these ports, so the port of a stopped node stays free."""
 LOOKS = re.compile(r"(\w+=\S* )*replidict (status|members|get|keys|locks|usage|clients)\b|curl (?!.*-X)|grep ")
 """Commands that change nothing. They are repeated until they print what is expected, as a user would do."""
 TIMEOUT = 60.0  # how long they are repeated, in seconds
@@ -124,7 +122,7 @@ class Shell:
 def free_ports(commands: str) -> dict[str, str]:
     """Choose a free port for each port in the commands, in the same order, because members are sorted by address."""
     ports = sorted(set(PORT.findall(commands)))
-    free = free_addresses(len(ports), OWN_PORTS)
+    free = free_addresses(len(ports))
     return dict(zip(ports, sorted(each.rpartition(":")[2] for each in free), strict=True))
 
 

@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing
 import pytest
 import trustme
 
-from tests.docs.console import OWN_PORTS, matches
+from tests.docs.console import matches
 from tests.docs.systemd import Machine, blocks
 from tests.support.clusters import free_addresses, wait_until
 from tests.support.serving import ROOT
@@ -27,7 +27,7 @@ RECOVER = "Lose the quorum, and recover"
 def machines(tmp_path):
     """Three machines that are set up, but whose nodes have never run."""
     on_page = [f"{name}:{port}" for name in NAMES for port in (9001, 8001)]
-    addresses = dict(zip(on_page, sorted(free_addresses(len(on_page), OWN_PORTS)), strict=True))
+    addresses = dict(zip(on_page, sorted(free_addresses(len(on_page))), strict=True))
     credentials = {"secret": secrets.token_hex(32), "http-token": secrets.token_hex(32)}
     with ExitStack() as stack:
         machines = [stack.enter_context(closing(Machine(name, tmp_path / name, addresses))) for name in NAMES]
