@@ -322,6 +322,7 @@ def test_the_consumer_of_a_generator_is_no_part_of_its_body(d):
     assert d["list"] == [1, 1] and "own" not in d
 
 
+@pytest.mark.slow
 @in_a_loop
 async def test_a_task_may_abandon_a_generator_in_its_block(d):
     """Another task closes such a generator, later. Its body must not stay with the task that has consumed it."""

@@ -164,7 +164,8 @@ def store_each_kind_of_key(leader, reader, prefix):
     return [*parts.values()], registrations
 
 
-@pytest.mark.parametrize("prefix", [pytest.param("a/", marks=pytest.mark.slow), "b/"])
+@pytest.mark.slow
+@pytest.mark.parametrize("prefix", ["a/", "b/"])
 def test_a_read_that_is_cut_off(nodes, reader, prefix):
     """Without a majority, a read that must be current raises `ReadTimeout`. The others are answered. That holds for
     every read, every kind of copy and every kind of key."""

@@ -108,6 +108,7 @@ def test_a_read_only_node_has_lost_its_leader(d):
     assert copy.lacks_leader_for(0)
 
 
+@pytest.mark.slow
 def test_a_coroutine(tmp_path):
     """Ctrl-C ends an asyncio program that holds a lock, runs as leader and has a pending write, although it has lost
     its majority. asyncio delivers Ctrl-C by cancelling the main task."""

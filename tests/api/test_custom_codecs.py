@@ -156,6 +156,7 @@ def test_the_label_does_not_count_towards_the_limit(open_dict):
             d["k"] = bytes(101)
 
 
+@pytest.mark.slow
 def test_members_with_different_codecs(tmp_path):
     """In a new cluster whose members use different codecs, one member gets a `DecodingError` even for the other's first
     write. `compare_and_set` works regardless of the other member's codec."""

@@ -747,6 +747,7 @@ def test_sent_without_quorum_is_unknown(tmp_path: Path, monkeypatch: pytest.Monk
             assert waiting.result(30) is OutcomeUnknown
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("face", ["threads", "coroutines", "cancelled", "interrupted"])
 def test_a_linearizable_read_finds_out_whether_a_write_is_applied(
     open_dict: Opener, face: str, monkeypatch: pytest.MonkeyPatch
@@ -806,6 +807,7 @@ def test_a_linearizable_read_finds_out_whether_a_write_is_applied(
 # -- crashes and disks ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_an_io_error_ends_one_node_and_not_the_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node whose disk fails acknowledges nothing more, and its errors say why. The others go on without it
     (guarantee: Fail-stop)."""

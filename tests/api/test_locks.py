@@ -204,6 +204,7 @@ def test_only_the_object_that_acquired_a_lock_releases_it(d: Dict) -> None:
         permit.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [lambda d: d.lock("x"), lambda d: d.semaphore("x", 1)], ids=["lock", "semaphore"])
 def test_a_lock_whose_object_is_gone_is_held_until_its_thread_ends(d: Dict, caplog, make) -> None:
     """`d.lock(...).acquire()` holds the lock, although nothing refers to the object. When the thread ends, nobody could

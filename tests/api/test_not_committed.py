@@ -103,6 +103,7 @@ def test_a_block_whose_end_is_not_sent_may_have_written(d, interface, run):
     assert type(error) is LockLost and type(error.__cause__) is RemovedError
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "connected-none"])
 def test_an_outage_in_a_transaction_or_an_edit_is_not_committed(kind):
     """Without a majority, they raise the error that says what they were waiting for. It is also a `NotCommitted`, so

@@ -162,6 +162,7 @@ def test_a_page_depends_on_the_range_that_it_covers(d, stale, rng):
         assert (0 in d) == (d.scan(prefix, **page) == before), (prefix, page, key, before)
 
 
+@pytest.mark.slow
 def test_a_page_has_the_own_writes_and_commits_only_if_it_is_still_right(d, rng):
     """In a transaction, each page of `scan` includes the transaction's own writes. If another write comes in between,
     the transaction commits only if the page is still the same."""
@@ -240,6 +241,7 @@ def test_the_first_attempt_commits_beside_a_busy_writer(dict_of_module):
     assert d["total"] == 60_000 and "b/0" in d
 
 
+@pytest.mark.slow
 def test_listings_pages_and_counts_follow_the_own_writes(d, rng):
     """In a transaction, listings, pages and counts of nested sub-dicts reflect the transaction's own writes. Random
     calls give the same results, in the same order, as on a plain dict."""

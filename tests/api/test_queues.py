@@ -663,6 +663,7 @@ def test_a_first_put_that_times_out_while_creating_the_queue_has_put_nothing(tmp
         assert len(jobs) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cancelled", [False, True], ids=["granted", "cancelled in the same entry"])
 def test_a_request_is_never_granted_without_its_job(d: Dict, monkeypatch: pytest.MonkeyPatch, is_cancelled) -> None:
     """The thread that has called `get` may look at its request between any two steps of the node's thread."""

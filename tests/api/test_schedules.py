@@ -314,6 +314,7 @@ def test_failed_writes_are_retried_without_a_duplicate(d, clock, caplog):
     assert "the schedule 'tick' of 'q/' can't write now" in caplog.text
 
 
+@pytest.mark.slow
 def test_an_outage_puts_one_job_for_the_latest_time(clock):
     """A schedule can be opened while its node is cut off. After the outage, it puts one job, for the latest missed
     time."""

@@ -310,6 +310,7 @@ def test_a_closed_dict_runs_no_body(d: Dict) -> None:
         d.scan()
 
 
+@pytest.mark.slow
 def test_attempts_and_timeout_end_the_retries(d: Dict) -> None:
     """`attempts=` limits how often `transact` calls its function, and `timeout=` limits the total time. The error names
     the limit that was reached, and the conflicting keys."""
@@ -692,6 +693,7 @@ def test_a_conflict_reports_writes_made_directly_to_the_dict(replidict_dict):
         write_for_body(d.sub("p/").clear)
 
 
+@pytest.mark.slow
 def test_a_write_before_the_read_is_no_mistake(replidict_dict):
     """A transaction is not accused of conflicting with itself if its body writes a key before reading it, or reads it
     in a nested transaction, while other writers cause the conflicts."""
@@ -819,6 +821,7 @@ def while_it_lags(d, write, remove):
         removing.result()
 
 
+@pytest.mark.slow
 def test_a_transaction_sees_a_write_that_has_completed_on_another_node():
     """A block on a copy that lags behind doesn't miss the key that it is to remove."""
     with Cluster(3) as nodes:

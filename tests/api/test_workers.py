@@ -211,6 +211,7 @@ def test_they_also_share_an_entry_if_the_handler_finishes_its_job(d, finish):
     assert d.status().applied_index - before <= 130
 
 
+@pytest.mark.slow
 def test_a_handler_that_runs_on_after_done_does_not_keep_the_next_job(d, start):
     """A worker requests the next job when its handler calls `done`. If the handler then keeps running, that job is
     given back to the queue without using an attempt, and runs later."""
@@ -512,6 +513,7 @@ def test_context_variables_do_not_reach_the_next_job_of_a_thread(d):
     assert seen == [None, None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", ["running", "done", "stopping", "cut off"])
 @in_a_loop
 async def test_the_time_limit_cancels_a_task(when):
@@ -672,6 +674,7 @@ def test_a_signal_handler_may_still_end_the_program_during_a_job(d, on_signal):
     wait_until(lambda: job_states(d) == [("waiting", 0)], "the job is given back")
 
 
+@pytest.mark.slow
 @POSIX
 @pytest.mark.parametrize("in_tasks", [False, True])
 def test_an_error_after_the_signal_uses_no_attempt(d, in_tasks, caplog):
@@ -909,6 +912,7 @@ def test_a_worker_outlasts_a_lost_lease(start, caplog):
     assert attempts == [1, 2] and "LeaseLost" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_worker_tries_again_if_it_gets_no_job(d, start, caplog):
     """While the write that creates the queue fails, a worker keeps retrying, and it runs jobs once writes succeed. It
     logs its start, the failure, the recovery and its stop only once each."""

@@ -180,6 +180,7 @@ def rng(comparison):
     return Random(comparison)
 
 
+@pytest.mark.slow
 def test_all_reads_are_from_one_state(rng):
     """Wherever the steps of other writes fall, all that a transaction has read was true at one moment. It can commit
     only if that is still true, even if the history has dropped some changes."""

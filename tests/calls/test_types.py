@@ -126,6 +126,7 @@ async def through_coroutines(a, kind, one):
     return [*found, view.sync["job"], await view.get("k"), *(await view.snapshot()).values(), await view.pop("k")]
 
 
+@pytest.mark.slow
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("name", KINDS)
 @settings(max_examples=2, deadline=None, phases=[Phase.generate])

@@ -113,6 +113,7 @@ def test_more_entries_than_there_are(killed: Path) -> None:
     assert inspect(killed, "-n", "9" * 23).exit_code == 2
 
 
+@pytest.mark.slow
 def test_a_removed_node(tmp_path: Path) -> None:
     """The disk of a removed node can be inspected. The exit status is 8, as when the node is started."""
     with cluster(tmp_path, 2) as nodes:

@@ -88,6 +88,7 @@ def test_a_program_replaces_the_node_of_a_command(stopped):
             watch.kill()
 
 
+@pytest.mark.slow
 def test_a_program_without_share_replaces_it_too(stopped):
     """A program without `share=True` can open a directory whose node a command is running. A second program is still
     refused."""
@@ -152,6 +153,7 @@ class _Reversed:
         return data[::-1].decode()
 
 
+@pytest.mark.slow
 def test_a_program_converts_the_values_of_its_codec(tmp_path):
     """`get` on a shared dict's directory shows a value that was written with a custom codec. The program decodes it,
     because the node process doesn't have the codec."""
@@ -160,6 +162,7 @@ def test_a_program_converts_the_values_of_its_codec(tmp_path):
         assert stdout_of(str(tmp_path / "d"), "get", "k").strip() == "value"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [True, False])
 def test_a_member_is_reached_by_its_directory_or_url(tmp_path, share):
     """A command reaches a running cluster member by its directory or URL, and needs credentials unless the member is

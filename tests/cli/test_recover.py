@@ -121,6 +121,7 @@ def test_a_new_address(disks: list[Path], addresses: list[str]) -> None:
     assert recover(disks[0], "--address", "nonsense").exit_code == 2
 
 
+@pytest.mark.slow
 def test_a_dict_without_a_network_becomes_a_cluster(tmp_path: Path, addresses: list[str]) -> None:
     """If a dict that was created without an address is opened with one, the error shows the command that gives it an
     address. After that, other nodes can join."""

@@ -108,6 +108,7 @@ def test_a_program_that_does_not_share_its_directory(tmp_path):
     assert failed.exit_code == 1 and "stop the program, and run this command again" in failed.stderr
 
 
+@pytest.mark.slow
 def test_a_time_after_the_end_of_the_archive(tmp_path):
     """`revert` refuses a time after the end of its source's history, and names the last revision instead. A stopped
     member's last state may be much older than that time."""
@@ -122,6 +123,7 @@ def test_a_time_after_the_end_of_the_archive(tmp_path):
         assert failed.exit_code == 1 and "--at 1 to go back that far" in failed.stderr and d["k"] == "good"
 
 
+@pytest.mark.slow
 def test_an_undo_until_a_time_after_the_end_of_the_archive(tmp_path):
     """The archive may lack a part of the mistake, or all of it, so `revert` refuses to report a success."""
     write(tmp_path / "d", k=1)
@@ -359,6 +361,7 @@ def on_terminal(monkeypatch):
     return lambda *arguments, answer="": CliRunner().invoke(main, [str(each) for each in arguments], input=answer)
 
 
+@pytest.mark.slow
 def test_a_revert_without_until_asks_on_a_terminal(overwritten, on_terminal):
     """It would undo all later writes, too. So it lists them first, and writes nothing unless the answer is yes."""
     done = on_terminal("revert", overwritten, "--at", 1, answer="n\n")

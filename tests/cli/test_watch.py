@@ -243,6 +243,7 @@ def test_a_learned_address_of_another_cluster_is_skipped(nodes: list[Dict], tmp_
             next(changes)
 
 
+@pytest.mark.slow
 def test_it_goes_on_with_another_given_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the addresses that the members report are useless, as behind tunnels, `watch` continues with another address
     from `--node`."""

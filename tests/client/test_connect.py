@@ -146,6 +146,7 @@ def test_invalid_addresses(addresses):
         connect(addresses)
 
 
+@pytest.mark.slow
 def test_errors_name_each_address():
     """If `connect` reaches no node, the error gives the reason for each address."""
     first, second = free_addresses(2)
@@ -221,6 +222,7 @@ def test_a_process_reports_the_failure_tolerance(tmp_path):
         wait_until(lambda: d.status().failure_tolerance == 0, "none can be lost")
 
 
+@pytest.mark.slow
 def test_a_process_removes_its_own_node(tmp_path):
     """A client can call `remove_peer` for the node that it is connected to, and then continues with another member."""
     with cluster(tmp_path, options=QUICK, timeout=LONG) as nodes:
@@ -231,6 +233,7 @@ def test_a_process_removes_its_own_node(tmp_path):
             assert address not in [member.address for member in d.members()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["restart", "wipe", "restore", "recover"])
 def test_another_cluster_at_the_same_address(tmp_path, change):
     """A client survives a restart of its cluster. If the cluster at that address was wiped, restored or recovered, the
@@ -260,6 +263,7 @@ def test_another_cluster_at_the_same_address(tmp_path, change):
         assert "b" not in node
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes", [0, 40], ids=["shorter log", "longer log"])
 @pytest.mark.parametrize("how", ["connect", pytest.param("attach", marks=ONLY_POSIX)])
 def test_a_cluster_that_was_rolled_back(tmp_path, how, writes):
@@ -291,6 +295,7 @@ def test_a_cluster_that_was_rolled_back(tmp_path, how, writes):
         assert "has lost writes that this process has seen" in str(stopped[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["member", "connect", "share"])
 def test_a_closed_dict_leaves_no_session(tmp_path, how):
     """Closing a dict removes its session from the cluster, because the session would keep the last value that was
@@ -458,6 +463,7 @@ def test_a_forked_child_waits_while_its_copy_is_arriving(tmp_path, monkeypatch):
         assert os.waitpid(child, 0)[1] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["connect", "attach", "join"])
 def test_waiting_for_a_node_can_be_cancelled(tmp_path, how):
     """`aio.connect`, `aio.attach` and `aio.open(join=)` can be cancelled while they wait for a node that never answers,

@@ -97,6 +97,7 @@ def test_a_restart_of_the_node_costs_nothing(node, open_node, d, values):
         assert (len(d), values) == (4, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forgotten", ["changes", "deadlines"])
 def test_all_keys_are_sent_if_the_history_is_too_short(node, d, values, monkeypatch, forgotten):
     """If the node has forgotten changes or ttls that a reconnecting client has missed, it sends all keys again, and the

@@ -83,6 +83,7 @@ def test_shared_lists_are_measured_once() -> None:
         encode(value, 10_000)
 
 
+@pytest.mark.slow
 @given(values)
 def test_round_trip(value: Any) -> None:
     """A decoded value equals the original, and has the same types at every level (guarantee: Type-preserving). The same
@@ -599,6 +600,7 @@ def test_a_large_value_is_searched_for_frozendicts_quickly(value: Any, factor: i
     assert seconds(count_frozendicts) <= factor * seconds(bytes.swapcase)
 
 
+@pytest.mark.slow
 @given(values)
 def test_a_frozendict_is_found_after_any_value(value: Any) -> None:
     """The search skips exactly the bytes of each part."""

@@ -186,6 +186,7 @@ RELEASED = {3: 1330216196, 4: 1152085262, 5: 943973942, 6: 416423556}
 """The checksums that release 0.9.0 computes. If you change `Programs`, get the new ones from that release."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", RELEASED)
 def test_results_and_digests_are_those_of_released_nodes(level):
     """Members of different releases apply the same log, and one whose digest differs is stopped."""

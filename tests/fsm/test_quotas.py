@@ -246,6 +246,7 @@ def test_quotas_do_what_the_model_says(seed):
     assert seen == {"refused", "evicted"}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_runs")
 @pytest.mark.parametrize("seed", range(3))
 def test_a_reloaded_state_continues_in_the_same_way(seed, monkeypatch):

@@ -91,6 +91,7 @@ def crowded_log(level):
     return [*map(cmd.encode, [cmd.OpenSession(NONCE), cmd.RaiseLevel(level), cmd.Batch(1, 1, 0, operations), *ticks])]
 
 
+@pytest.mark.slow
 def test_no_result_depends_on_hashing_or_flags():
     """Sets have another order in each interpreter, and with `-bb`, values are compared without the fast path."""
     logs = [random_log(seed, 100) for seed in range(2 * len(THEMES) * EFFORT)]

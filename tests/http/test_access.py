@@ -156,6 +156,7 @@ def test_a_caller_without_a_valid_token_learns_no_path_address_or_key(tmp_path, 
             assert "127." in client.get("/healthz", headers=bearer(OWN)).json()["waiting_for"]
 
 
+@pytest.mark.slow
 def test_streams_show_only_what_may_be_read_and_end_with_their_token(both, monkeypatch):
     """The event streams `/watch` and `/live` show only what the access token may read, and end when it is revoked. A
     value outside its prefixes that can't be decoded doesn't disturb them."""
@@ -328,6 +329,7 @@ def test_an_access_token_is_not_the_token_of_a_port(d, monkeypatch):
         assert token not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_a_token_cannot_fill_the_memory_with_unread_responses(d, monkeypatch):
     """While a token has too many bytes of unread responses, its requests get 503 and its watches end. Other tokens are
     served, and so is this one after it has read its responses."""

@@ -80,6 +80,7 @@ def test_lost_history_is_reported(tmp_path: Path) -> None:
             assert source.event() is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cause", "status", "name"),
     [
@@ -110,6 +111,7 @@ def test_a_reconnection_gets_an_event_instead_of_a_refusal(tmp_path, monkeypatch
         assert request(port, "GET", "/kv/absent", headers=headers)[0] in (404, 503)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("revision", [0, 1])
 def test_a_client_that_ignores_the_event_gets_the_410(tmp_path, revision):
     """The id of `history-lost` is still the same revision. With it, lost history is a 410, but a 503 stays an event."""
@@ -199,6 +201,7 @@ def test_only_a_client_that_reads_nothing_is_disconnected(d: Dict, port: int, mo
         assert reader.message()["events"][0]["value"] == "still there"
 
 
+@pytest.mark.slow
 def test_streams_end_with_the_server_or_the_dict(d: Dict) -> None:
     """Streams end at once when the server is stopped, and when its dict is closed."""
     with serving(d) as (port, served), EventSource(port) as source:

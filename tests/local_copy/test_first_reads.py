@@ -118,6 +118,7 @@ def test_without_a_leader_the_wait_ends(tmp_path, stopped, kind, caplog, monkeyp
     assert count_fallback_warnings(caplog) == 1
 
 
+@pytest.mark.slow
 def test_a_slow_start_does_not_use_up_the_wait(tmp_path, stopped, monkeypatch):
     """An attached process begins its wait for a leader only when its node responds. So a node that is slow to start
     does not use up that wait.
@@ -203,6 +204,7 @@ def test_a_scrape_or_a_write_does_not_fall_back(tmp_path, stopped):
         assert copy_of(d).is_unconfirmed
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_leader_wait")
 @pytest.mark.parametrize("kind", ["own", "attached"])
 def test_a_typed_registration_waits_for_the_fields_that_it_must_keep(tmp_path, stopped, kind):
@@ -291,6 +293,7 @@ def test_the_nodes_own_thread_does_not_wait(tmp_path, stopped):
         assert not node.is_readable
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_leader_wait")
 def test_a_paused_node_can_be_read():
     """In a test cluster, a read on a paused node doesn't wait, even if the node was restarted without a majority."""

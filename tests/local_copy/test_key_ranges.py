@@ -64,6 +64,7 @@ def _sub_dicts_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_index, "MANY_KEYS", 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 def test_a_read_shows_one_moment(read: Any, change: Any) -> None:

@@ -15,6 +15,7 @@ KINDS = pytest.mark.parametrize("kind", ["own", "attached", "connected"])
 SHARED = pytest.mark.skipif(sys.platform == "win32", reason="there is no node process")
 
 
+@pytest.mark.slow
 @KINDS
 def test_a_lease_is_reported_lost_while_the_copy_is_held_up(tmp_path, kind):
     """While the copy's thread is stalled, it can't renew a lease. Another thread then sets `lease.lost`, and writes

@@ -52,6 +52,7 @@ def stale_node_without_leader(root, missed, kind="own", known=("old", "unchanged
         yield d, errors_of
 
 
+@pytest.mark.slow
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("kind", KINDS)
 def test_only_a_write_over_what_was_read_and_has_changed_is_refused(tmp_path, kind):
@@ -120,6 +121,7 @@ NEW_READS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.further_cases_exhaustive
 @pytest.mark.parametrize("kind", ["own", "attached-none"])
 def test_the_check_lasts_until_the_program_knows_better(tmp_path, kind):

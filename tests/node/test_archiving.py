@@ -395,6 +395,7 @@ def test_a_single_node_does_not_start_without_seeing_the_archive(tmp_path, archi
         ReplicatedDict(tmp_path / "node", archive=archive, timeout=0.1)
 
 
+@pytest.mark.slow
 def test_nodes_with_discover_wait_for_the_restored_one(tmp_path, lost):
     """Empty nodes with `discover=` don't create a cluster if the archive has data. They say to restore it, and join the
     restored node."""

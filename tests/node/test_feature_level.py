@@ -103,6 +103,7 @@ def test_a_new_cluster_waits_for_no_program(tmp_path: Path, monkeypatch: pytest.
             wait_until(lambda: first.status().feature_level == LEVEL, "the level has risen")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="needs Unix sockets")
 def test_an_old_program_that_has_not_used_its_dict_holds_the_level(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

@@ -158,6 +158,7 @@ def test_join_is_for_the_first_time(tmp_path: Path) -> None:
             assert reopened.status().node_id == node_id
 
 
+@pytest.mark.slow
 def test_a_node_of_another_cluster_does_not_join(tmp_path: Path) -> None:
     """A node that has created its own cluster by mistake can't join another one. The error says what to do, and the
     node keeps its data."""

@@ -36,6 +36,7 @@ def test_the_preferred_node_leads_until_its_disk_gets_slow(tmp_path, monkeypatch
         wait_until(lambda: f"over to {addresses[1]}, because it is slow: its disk" in caplog.text, "the log says why")
 
 
+@pytest.mark.slow
 def test_a_shared_node_has_the_priority_of_its_first_program(tmp_path, caplog):
     """With `share=True`, the node keeps the `leader_priority` of the first program. A program that gives another one
     gets a warning."""

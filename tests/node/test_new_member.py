@@ -140,6 +140,7 @@ def test_a_coroutine_without_a_copy_waits_too(start, feed, tmp_path):
         assert asyncio.run(snapshot(d.aio)) == DATA
 
 
+@pytest.mark.slow
 def test_a_node_without_its_peers_is_not_handed_out_as_empty(start, tmp_path):
     """A node that has not met its peers yet may have lost its disk. It refuses a snapshot and a backup, because the
     others may have been writing for a long time."""

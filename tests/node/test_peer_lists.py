@@ -51,6 +51,7 @@ def assert_fails_with(d: Dict, text: str) -> None:
         d.barrier(timeout=0.05)
 
 
+@pytest.mark.slow
 def test_a_first_start_says_for_which_peers_it_waits(start: Start, caplog, monkeypatch) -> None:
     """A majority is not enough to create a cluster. The status, the errors and the log name the missing node, and a
     write that has waited for it succeeds."""
@@ -67,6 +68,7 @@ def test_a_first_start_says_for_which_peers_it_waits(start: Start, caplog, monke
     assert last.status().voter_count is None
 
 
+@pytest.mark.slow
 def test_a_call_ends_the_pause_between_two_rounds(start: Start, monkeypatch) -> None:
     """A node that has waited for long is a member right after the last one has started, and not a round later."""
     pauses = []
@@ -220,6 +222,7 @@ def test_a_read_replica_is_told_how_to_use_peers(tmp_path: Path) -> None:
         ReplicatedDict(tmp_path, address=own, peers=addresses, voter=False)
 
 
+@pytest.mark.slow
 def test_two_spellings_of_an_address(start: Start) -> None:
     """If two nodes spell their addresses differently, the errors on each show the other spelling. `address=` can then
     be corrected along with `peers=`."""
@@ -248,6 +251,7 @@ def test_an_address_is_corrected_until_the_cluster_exists(tmp_path: Path, start:
         ReplicatedDict(tmp_path / "b", address=other, peers=[a, other])
 
 
+@pytest.mark.slow
 def test_an_address_at_which_nobody_reaches_the_node_is_corrected(tmp_path: Path, start: Start) -> None:
     """A node that can call its peer, but can't be called, becomes no member, and its peer promises nothing."""
     a, wrong, right = free_addresses(3)

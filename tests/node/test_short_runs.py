@@ -74,7 +74,8 @@ def assert_has_versions(location, last):
     assert [each.value for each in Archive(location).history("n")] == list(range(1, last + 1))
 
 
-@pytest.mark.parametrize("readers", [0, pytest.param(1, marks=pytest.mark.slow)], ids=["alone", "readers"])
+@pytest.mark.slow
+@pytest.mark.parametrize("readers", [0, 1], ids=["alone", "readers"])
 @pytest.mark.parametrize("snapshot_retain", [3, 0], ids=["history", "no history"])
 @pytest.mark.parametrize("archive", [True, False], ids=["archive", "no archive"])
 @pytest.mark.parametrize("killed", [False, True], ids=["closed", "killed"])

@@ -38,6 +38,7 @@ def successor(members, leader):
     return choose(members[leader], {address: each for address, each in members.items() if address != leader})
 
 
+@pytest.mark.slow
 @given(MEMBERS)
 def test_leadership_comes_to_rest(members):
     """While delays stay the same, handovers end, and no member becomes the leader twice, even without the pauses that

@@ -215,6 +215,7 @@ def test_every_loss_is_logged(caplog):
     assert caplog.text.count(" is lost") == 2 and "paused" not in caplog.text
 
 
+@pytest.mark.slow
 def test_trying_a_lock_in_an_outage_is_logged(caplog):
     """`acquire` returns False both if the lock is held and if nobody answers, but only the latter is a warning."""
     with Cluster(3, timeout=30) as cluster:

@@ -75,6 +75,7 @@ def test_only_its_own_work_ends_the_report_of_a_stuck_thread(monkeypatch, platfo
     assert (watchdog.check(0, 20 * INTERVAL) is not None) == stays_stuck
 
 
+@pytest.mark.slow
 def test_a_hanging_disk_is_reported_until_it_responds(tmp_path, caplog, quick_watchdog):
     """While the disk hangs, the log, `status`, /healthz and the metrics show it, and `backup` fails instead of waiting.
     The node recovers when the disk responds again.
@@ -96,6 +97,7 @@ def test_a_hanging_disk_is_reported_until_it_responds(tmp_path, caplog, quick_wa
         assert d.status().is_leader and http.get("/healthz").status_code == 200
 
 
+@pytest.mark.slow
 def test_close_does_not_wait_for_a_hanging_disk(tmp_path, caplog, quick_watchdog):
     """`close` returns while the disk hangs, and logs that. The node finishes closing when the disk responds again."""
     d = ReplicatedDict(tmp_path)

@@ -74,6 +74,7 @@ def test_a_program_sees_a_write_only_after_the_hang():
     assert seen_after[0] >= HANG
 
 
+@pytest.mark.slow
 def test_no_clock_goes_back_and_no_key_expires_early(monkeypatch):
     """While disks hang, machines crash and clock rates change, no reading of a machine's clock is lower than the
     previous one, and no key expires before its TTL, apart from clock drift.

@@ -59,6 +59,7 @@ def test_a_story_ends_well(mutant: Mutant) -> None:
     run_story_of(mutant)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("any_copy")
 @pytest.mark.parametrize("mutant", stories(of_any_client=True))
 def test_a_story_of_a_client_ends_well(mutant: Mutant) -> None:

@@ -127,6 +127,7 @@ def test_it_completes_no_majority(tmp_path):
     assert restored(tmp_path / "backup", tmp_path / "new") == {"before": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs abstract sockets")
 @pytest.mark.parametrize("share", [False, True])
 @pytest.mark.parametrize("loss", ["directory deleted", "emptied"])

@@ -180,6 +180,7 @@ def overwrite_randomly(one: Rig, keys: list[str], count: int) -> list[int]:
     return steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [3_000, journal.LARGE_KEYS - 1])
 def test_a_dict_below_the_size_of_the_journal_takes_few_steps(one: Rig, keys: int) -> None:
     """A step stores several changes for each page, instead of writing a page for each change."""
@@ -188,6 +189,7 @@ def test_a_dict_below_the_size_of_the_journal_takes_few_steps(one: Rig, keys: in
     assert steps == [GATHER_ROWS_AGAIN]
 
 
+@pytest.mark.slow
 def test_steps_stay_small_if_the_pages_are_nearly_empty(one: Rig) -> None:
     """After long values were replaced by short ones, the dict is small, but each row still has a page of its own."""
     for size in (3000, 100):

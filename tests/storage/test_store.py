@@ -371,6 +371,7 @@ def test_removing_many_keys_and_their_rows_takes_two_steps(tmp_path: Path) -> No
         assert node.machine.digest() == reloaded(node.machine).digest()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("keys", "size"), [(1000, 10), (30, 100_000)])
 def test_a_small_dict_is_written_as_a_whole(tmp_path: Path, keys: int, size: int) -> None:
     """The changes of a small dict are buffered and then written in one step, so a row that changes often is written

@@ -172,6 +172,7 @@ def test_without_faults_nothing_goes_wrong() -> None:
     assert sorted(ended) == [0, 1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [{"linearizable": True}, {"max_staleness": 0}], ids=str)
 def test_reads_with_consistency_options(level) -> None:
     """A workload's coroutines take the options, and other reads refuse to block there. In `check`, all work."""

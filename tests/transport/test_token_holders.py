@@ -256,6 +256,7 @@ def test_a_program_needs_nothing_but_its_token(tmp_path, mode, certificates):
             Client(address, security=holding(), timeout=60)
 
 
+@pytest.mark.slow
 def test_only_its_own_cluster_stops_a_program(tmp_path):
     """A node that was rebuilt at the same address has the same cluster id, but doesn't know the token. The program
     waits for its own cluster, and stops if that one has revoked the token meanwhile."""

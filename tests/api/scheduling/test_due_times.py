@@ -126,6 +126,7 @@ def test_every_documented_form(cron, expected):
     assert DueTimes(cron, None).after(utc("2027-01-05 10:00")) == utc(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["Mars/" * 600 + "Olympus", "__init__/x", "Europe", "\0"], ids=range(4))
 def test_a_record_with_an_odd_zone_is_shown_in_utc(name):
     """Any program can overwrite its schedule's record, which must not stop the status page or `replidict jobs`."""

@@ -135,6 +135,7 @@ def test_the_first_node_of_a_restored_or_recovered_cluster_starts_at_any_address
         assert {each.address: each.is_leader for each in first.members()} == {new: True, old: False}
 
 
+@pytest.mark.slow
 def test_a_shared_node_moves_only_when_its_programs_have_stopped(tmp_path):
     """Opening a shared directory with a new address is refused while its node still runs. The error says to stop all
     programs first."""
@@ -184,6 +185,7 @@ def test_the_lost_majority_of_a_recovered_cluster_stops_at_any_address(machines)
     wait_until(lambda: all(d.status().role == "removed" for d in old), "both have stopped")
 
 
+@pytest.mark.slow
 def test_a_node_stays_where_it_is_while_the_others_would_not_recognize_it(tmp_path):
     """A node that was created with `peers=` is known by its address, so opening it at a new one is refused. The error
     says to keep the directory, whose address is unchanged."""
@@ -208,6 +210,7 @@ def test_the_level_waits_for_members_at_their_present_addresses(machines, monkey
     wait_until(lambda: first.status().level_waits_for == everybody, "each member is named once")
 
 
+@pytest.mark.slow
 def test_a_copy_is_refused_and_is_not_called_damaged(machines):
     """A copy of a running node's directory can't be opened at a new address, even after the original has stopped.
     `inspect` reports it as a refused copy, not as damaged. The original can still move."""
@@ -227,6 +230,7 @@ def test_a_copy_is_refused_and_is_not_called_damaged(machines):
         assert original.get("key", linearizable=True) == "value"
 
 
+@pytest.mark.slow
 def test_copies_of_a_lone_member_report_each_other_as_a_second_cluster(machines):
     """If the directory of a one-node cluster is copied and both copies run at new addresses, each reports the other in
     `other_cluster`. No peer is there to refuse one of them."""

@@ -208,6 +208,7 @@ def test_an_attached_program_outlives_the_repair(trio):
     wait_until(lambda: d.status().repaired_at is not None, "the status shows the repair")
 
 
+@pytest.mark.slow
 def test_a_member_is_repaired_at_a_new_address(tmp_path):
     """With `discover=`, a damaged member repairs itself even if it restarts at a new address, as containers
     often do."""
@@ -287,6 +288,7 @@ def test_reads_wait_until_the_dict_is_back(trio):
     assert d["key"] == VALUE
 
 
+@pytest.mark.slow
 def test_an_interrupted_repair_never_creates_a_cluster(trio):
     """An interrupted repair continues at the next start instead of creating a new cluster, even if the member was
     removed in the meantime."""

@@ -70,6 +70,7 @@ def test_pages_span_the_prefixes(both):
             assert [decode(key) for part in listed for key in part.keys] == READABLE[start : start + 2]
 
 
+@pytest.mark.slow
 def test_a_watch_shows_only_what_may_be_read_and_ends_with_its_token(both, monkeypatch):
     """A token's watch gets events only for keys that the token may read; for other writes, it gets only the revision.
     Revoking the token ends the watch before any later write, and disconnects the token's idle clients too."""

@@ -146,6 +146,7 @@ def test_an_earlier_state_keeps_only_the_tokens_and_rights_of_the_latest(save, c
         assert "narrows 3 tokens ('demoted', 'limited', 'narrowed')" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_later_part", [False, True])
 def test_a_damaged_snapshot_hides_no_revocation_that_the_log_has(tmp_path, monkeypatch, is_in_later_part):
     """The newest snapshot is the same cluster's, or the only one of a cluster that was restored from it."""
@@ -208,6 +209,7 @@ def test_a_damaged_end_hides_no_earlier_revocation(tmp_path, caplog):
     assert "revocations may be unknown" in caplog.text
 
 
+@pytest.mark.slow
 def test_histories_that_overlap_are_not_restored(tmp_path, monkeypatch):
     """A rehearsal has uploaded beside the real cluster. The error names both folders, and either can be restored."""
     archive = tmp_path / "archive"

@@ -248,6 +248,7 @@ def test_numbers_in_a_url_are_numbers_unless_they_are_credentials():
     assert without_credentials(url) == url.removesuffix("&password=123456")
 
 
+@pytest.mark.slow
 def test_sftp_connects_again_and_leaves_no_connection_open(sftp, tmp_path):
     """An SFTP archive reconnects after the server has ended its connection. A failed write, a wrong password and a
     changed host key raise `OSError`, and no connection is left open."""
@@ -276,6 +277,7 @@ def test_sftp_connects_again_and_leaves_no_connection_open(sftp, tmp_path):
     wait_until(lambda: not any(each.is_active() for each in sessions), "all connections are closed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("home", "remedy"), [(".", "ssh-keygen -R"), ("missing", "restart this process")])
 def test_a_changed_host_key_is_refused(tmp_path, monkeypatch, home, remedy):
     """An SFTP server's first host key is trusted, and a different one is refused before any login. If the key can't be
