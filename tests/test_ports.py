@@ -1,6 +1,5 @@
 """The claims that keep one test from taking the ports of another."""
 
-import os
 import socket
 import subprocess
 import sys
@@ -9,7 +8,7 @@ import pytest
 
 from replidict.addresses import split_address
 from replidict.testing.cluster import free_addresses, is_available
-from tests.support.ports import MOST_CLAIMS, claiming_ports
+from tests.support.ports import MOST_CLAIMS, claim_descriptors, claiming_ports
 from tests.support.processes import ROOT
 
 
@@ -26,14 +25,14 @@ def test_a_port_stays_claimed_while_its_node_is_down():
         socket.create_server(("127.0.0.1", port)).close()
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="Windows can't list descriptors")
 def test_claims_end():
-    """A block keeps a limited number of claims, and none after its end."""
-    before = len(os.listdir("/dev/fd"))
+    """A block keeps a limited number of claims, and closes them at its end."""
+    before = claim_descriptors()
     with claiming_ports():
         free_addresses(MOST_CLAIMS + 1)
-        assert len(os.listdir("/dev/fd")) == before + MOST_CLAIMS
-    assert len(os.listdir("/dev/fd")) == before
+        claims = claim_descriptors() - before
+        assert len(claims) == MOST_CLAIMS
+    assert claim_descriptors() == before  # a claim that was dropped without being closed would give a warning
 
 
 @pytest.mark.slow

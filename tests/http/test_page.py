@@ -241,7 +241,7 @@ def test_the_queries_for_an_event_are_bounded_and_shared(d, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("trouble", ["slow", "failing"])
+@pytest.mark.parametrize("trouble", ["slow", "too slow", "failing"])
 def test_the_queues_of_a_token_do_not_hold_up_the_operators_page(d, monkeypatch, trouble):
     """Their schedules are left out once the time for an event is used up, and an error costs nobody else a row."""
     monkeypatch.setattr(status_stream, "MAX_QUEUES", 1)
@@ -253,7 +253,7 @@ def test_the_queues_of_a_token_do_not_hold_up_the_operators_page(d, monkeypatch,
         examined.add(prefix)
         if prefix == "z/" and trouble == "failing":
             raise ReadTimeout("no node has answered")
-        delays.append(seconds if trouble == "slow" else 0)
+        delays.append({"slow": 1.5, "too slow": 5}.get(trouble, 0))
         return 0
 
     examined = set()
@@ -272,7 +272,7 @@ def test_the_queues_of_a_token_do_not_hold_up_the_operators_page(d, monkeypatch,
             while (event := source.message())["now"] < first["now"]:
                 pass
             assert (event["queue_count"], len(event["failed_jobs"])) == (2, 2)
-        assert ("z/" in examined) == (trouble == "failing")
+        assert ("z/" in examined) == (trouble != "too slow")
 
 
 def test_a_stream_reports_that_its_node_has_stopped(d: Dict) -> None:
