@@ -1,6 +1,6 @@
 """Runs an earlier release's own tests of the public API and the examples against the present code.
 
-    python -m tools.released_tests 3.0.0 [PATH ...]
+    python -m tools.released_tests 3.1.0 [PATH ...]
 
 The tests' imports are mapped to the present modules, and the adaptations in `released_tests.toml` are applied. A test
 that fails runs again with warnings allowed. The command fails if it still fails, unless that file explains why.
