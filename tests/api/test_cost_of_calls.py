@@ -26,7 +26,6 @@ pytestmark = pytest.mark.slow
 
 MUST_GROW = {
     "_sync(d).queues()": "It lists every queue.",
-    "await do(index.get(n)), await do(index.scan())": "The first lookup of an index goes through all keys.",
     "await do(d.quotas())": "It lists every quota.",
     "await do(d.set_quota(name(n), 10**6, evict=True))": "It adds up all evicting quotas, for its warning.",
 }
