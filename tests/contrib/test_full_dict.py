@@ -18,6 +18,7 @@ from replidict.contrib.cachelib import ReplidictCache
 from replidict.contrib.django import CACHED_DB
 from replidict.testing import fail_next
 from tests.support.adapters import django_cache
+from tests.support.adapters import downtime as downtime
 from tests.support.clusters import QUICK
 
 LARGE = b"x" * 20_000
@@ -84,6 +85,19 @@ def test_a_logout_needs_no_room_for_its_tombstone(small, options, session, at_on
     for key in keys:
         cache.set(key, session)
     assert cache.get_many([*keys, "page"]) == {"page": session}
+
+
+def test_a_logout_counts_no_overdue_session(small, downtime):
+    """`delete` returns False for a session whose timeout passed during downtime. Its tombstone still takes its room."""
+    cache = django_cache(small)
+    key = CACHED_DB + "a" * 32
+    cache.set(key, {"user": "ann"}, 600)
+    fill_up(small)
+    downtime(3600)
+    assert cache.delete(key) is False
+    del small["filler"]
+    cache.set(key, {"user": "ann"})
+    assert cache.get(key) is None
 
 
 def test_a_logout_deletes_a_session_that_is_smaller_than_its_tombstone(small):
