@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from replidict import OutOfRange, TransactionConflict
+from replidict.calls.turns import LOSSES
 from tests.support.clusters import wait_until
 from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
@@ -148,12 +149,20 @@ def test_a_reset_counts_the_increments_that_do_not_give_way(d):
         with d.edit("other", default=[]):
             d.increment("calls")
 
-    taken = 0
-    with busy(count_in_edit, lambda: d.increment("calls")) as counts:
-        for _ in range(3):
-            wait_for_each(counts)
-            taken += d.transact(take_count, "calls", timeout=60)
-    assert taken + d.get("calls", 0) == sum(counts)
+    runs = 0
+
+    def take_count_too_slowly(t):
+        nonlocal runs
+        runs += 1
+        count = take_count(t, "calls")
+        if runs <= LOSSES + 1:  # the last of these runs has the key's turn
+            pool.submit(count_in_edit).result()
+        return count
+
+    d.increment("calls")
+    with ThreadPoolExecutor(1) as pool:
+        assert d.transact(take_count_too_slowly, timeout=60) == runs == LOSSES + 2
+    assert "calls" not in d
 
 
 @pytest.mark.parametrize("ends_it", [False, True])

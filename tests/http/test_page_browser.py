@@ -822,16 +822,22 @@ def test_the_page_says_that_it_lists_the_oldest_failed_jobs(d, port, chromium):
         assert [int(each) for each in browser.texts("#failed td:nth-child(2)")] == [*range(1, 11)]
 
 
+def list_users_and_lose_the_node(d, chromium, browser):
+    """Show the first keys under "users/", and then stop the server. Returns its port."""
+    with serving(d) as (port, _):
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#state", "live")
+        browser.list_keys("users/")
+        browser.shows("#keys-note", "More are available")
+    browser.shows("#state", "not connected")
+    return port
+
+
 def test_a_failure_of_more_is_shown_beside_the_button(d, chromium):
     """If the next keys can't be listed, the error is in view, however long the list is. It goes once they are."""
     d.update({f"users/{number:02}": number for number in range(70)})
     with tab(chromium, requests_fail=True) as browser:
-        with serving(d) as (port, _):
-            chromium.get(f"http://localhost:{port}/")
-            browser.shows("#state", "live")
-            browser.list_keys("users/")
-            browser.shows("#keys-note", "More are available")
-        browser.shows("#state", "not connected")
+        port = list_users_and_lose_the_node(d, chromium, browser)
         chromium.execute_script("scrollTo(0, document.body.scrollHeight)")
         browser.click("#more")
         browser.shows("#more + .bad", "Can't reach the node")
@@ -847,12 +853,7 @@ def test_a_failed_request_for_keys_is_shown_where_it_was_made(d, chromium):
     is shown."""
     d.update({f"users/{number:02}": number for number in range(40)} | {"x/key": 0})
     with tab(chromium, requests_fail=True) as browser:
-        with serving(d) as (port, _):
-            chromium.get(f"http://localhost:{port}/")
-            browser.shows("#state", "live")
-            browser.list_keys("users/")
-            browser.shows("#keys-note", "More are available")
-        browser.shows("#state", "not connected")
+        port = list_users_and_lose_the_node(d, chromium, browser)
         browser.click("#keys button")
         browser.shows("#keys .value", "Can't reach the node")
         browser.list_keys("x/")
