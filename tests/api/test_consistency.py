@@ -182,6 +182,7 @@ def test_a_read_that_is_cut_off(nodes, reader, prefix):
                 assert read(part, "k", **level), (name, level, part)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", CURRENT, ids=str)
 def test_a_view_is_current_while_a_key_is_registered_and_given_up(nodes, reader, level):
     """A partial copy holds the key only while it is registered."""
@@ -252,6 +253,7 @@ def requests_of(d, monkeypatch):
         yield submitted
 
 
+@pytest.mark.slow
 def test_a_view_makes_no_more_round_trips_than_needed(nodes, reader, monkeypatch):
     """Reading a key takes one, like `get`. An iteration catches up once, and fetches the keys if they aren't copied."""
     leader, _ = nodes
@@ -296,6 +298,7 @@ def test_a_set_operation_catches_up_once(nodes, monkeypatch):
             assert len(requests) == 1
 
 
+@pytest.mark.slow
 def test_the_writes_of_a_view_are_single_commands(nodes, monkeypatch):
     """They don't read first, as those of `MutableMapping` would, and they act on the latest state."""
     leader, follower = nodes

@@ -74,6 +74,7 @@ def test_a_call_needs_a_majority(dicts):
             asyncio.run(CALLS[name](dicts[kind].aio))
 
 
+@pytest.mark.slow
 def test_a_linearizable_transaction_needs_a_majority(dicts):
     """Its block doesn't begin."""
 
@@ -88,6 +89,7 @@ def test_a_linearizable_transaction_needs_a_majority(dicts):
             asyncio.run(begin_block(d.aio))
 
 
+@pytest.mark.slow
 def test_a_request_of_the_command_needs_a_majority(dicts, monkeypatch):
     """The node answers each of these requests with a timeout."""
     monkeypatch.setattr("replidict.client.rpc.GRACE", 60.0)

@@ -575,6 +575,7 @@ def test_a_closed_dict_has_no_locks(tmp_path: Path, caplog: pytest.LogCaptureFix
             call()
 
 
+@pytest.mark.slow
 def test_tokens_grow_across_restore(tmp_path: Path) -> None:
     """A restored cluster grants larger tokens than the original one did, even after the backup. Locks in the backup are
     held until their leases end, and keys keep their remaining ttl."""

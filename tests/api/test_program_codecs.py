@@ -79,6 +79,7 @@ def test_comparing(cluster: Dicts) -> None:
     assert d.ttl("k") is not None
 
 
+@pytest.mark.slow
 def test_adding(cluster: Dicts) -> None:
     """An increment, alone or in a transaction, adds to the decoded value, and does not change when the key expires."""
     d = cluster[0]

@@ -16,6 +16,7 @@ from tests.support.command import run, stdout_of
 SECRET = "a secret that is long enough"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_token", [False, True])
 @pytest.mark.parametrize("options", [[], ["--local"], ["--after", "a", "--limit", "5"]])
 def test_a_transaction_during_the_listing_is_not_shown(tmp_path, monkeypatch, options, with_token):

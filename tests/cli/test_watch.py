@@ -223,6 +223,7 @@ def test_a_watch_says_when_no_node_is_current(monkeypatch: pytest.MonkeyPatch) -
     assert "no reachable node is up to date" in moved.call_args.args[0]
 
 
+@pytest.mark.slow
 def test_a_learned_address_of_another_cluster_is_skipped(nodes: list[Dict], tmp_path: Path) -> None:
     """If a member's address leads to a node of another cluster, a watch that has lost its node fails instead of
     continuing with that cluster's changes."""

@@ -218,6 +218,7 @@ def test_a_client_that_goes_half_way(node: Dict, client: Client) -> None:
     exercise_new_client(node)
 
 
+@pytest.mark.slow
 def test_a_client_that_goes_before_the_first_piece(node: Dict, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a client disconnects while its backup is still being made, the node stops making it."""
     # Slow the backup down to one row per second, so that it would take five minutes.

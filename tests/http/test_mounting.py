@@ -50,6 +50,7 @@ def test_other_sites_can_not_write_to_the_server(d, port):
     assert d == {"k": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "mode", "content_type", "status"),
     [

@@ -143,6 +143,7 @@ READS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "attached", "attached-part"])
 @pytest.mark.parametrize("read", READS)
 @pytest.mark.usefixtures("long_leader_wait")
@@ -160,6 +161,7 @@ def test_a_reader_whose_timeout_ends_uses_the_copy(tmp_path, stopped, kind, read
     assert count_fallback_warnings(caplog) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "attached", "attached-part"])
 @pytest.mark.usefixtures("long_leader_wait")
 def test_a_watch_whose_timeout_ends_takes_a_snapshot_of_the_copy(tmp_path, stopped, kind):
@@ -236,6 +238,7 @@ def test_a_typed_registration_waits_for_the_fields_that_it_must_keep(tmp_path, s
         assert asyncio.run(register(view)) == {"port": 2, "zone": "a"}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_leader_wait")
 @pytest.mark.parametrize("kind", ["own", "attached"])
 def test_a_transaction_waits_for_its_own_timeout(tmp_path, stopped, kind):

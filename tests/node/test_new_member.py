@@ -152,6 +152,7 @@ def test_a_node_without_its_peers_is_not_handed_out_as_empty(start, tmp_path):
         d.backup(tmp_path / "backup")
 
 
+@pytest.mark.slow
 def test_recover_explains_directories_without_data(start, feed, tmp_path):
     """`recover` refuses the directory of a node that was still waiting for others, or had only just been admitted, and
     says why."""

@@ -304,6 +304,7 @@ def test_an_interrupted_repair_never_creates_a_cluster(trio):
     wait_for_voters(d)
 
 
+@pytest.mark.slow
 def test_what_a_node_refuses_by_itself(trio):
     """A damaged node refuses to repair itself with `repair=False`, without its own address, without disk space, or with
     a damaged identity. Each error says why and what to do, and no file changes."""

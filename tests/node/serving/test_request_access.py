@@ -313,6 +313,7 @@ def test_a_client_can_tell_whether_its_node_is_current(tmp_path):
         wait_until(lambda: not client.is_current(0.3), "the node is not current")
 
 
+@pytest.mark.slow
 def test_a_watch_that_is_ahead_leaves_no_read_behind(both, monkeypatch):
     """Closing a watch that starts at a future revision abandons the read that checks that revision, for a dict's own
     watch and for a client's. Without a leader, such reads would otherwise pile up."""

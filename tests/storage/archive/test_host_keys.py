@@ -80,6 +80,7 @@ def test_a_line_names_the_same_servers_as_for_ssh(known_hosts, hosts, matches):
         assert bool(found.stdout) == matches
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lines", "expected"),
     [
