@@ -15,11 +15,12 @@ from django.utils.safestring import mark_safe
 from replidict import DictFull, EncodingError, NotCommitted, ReplicatedDict
 from replidict.contrib import entries
 from replidict.contrib.cachelib import ReplidictCache
-from replidict.contrib.django import CACHED_DB
+from replidict.contrib.django import CACHED_DB, PLAIN
 from replidict.testing import fail_next
 from tests.support.adapters import django_cache
 from tests.support.adapters import downtime as downtime
-from tests.support.clusters import QUICK
+from tests.support.clusters import QUICK, cluster
+from tests.support.wire import SECRET
 
 LARGE = b"x" * 20_000
 
@@ -98,6 +99,20 @@ def test_a_logout_counts_no_overdue_session(small, downtime):
     del small["filler"]
     cache.set(key, {"user": "ann"})
     assert cache.get(key) is None
+
+
+def test_a_tombstone_needs_no_right_to_a_second_key(tmp_path):
+    """A token with only the cache's prefix can remove a session in the older format, which has a plain ttl."""
+    key = CACHED_DB + "a" * 32
+    with cluster(tmp_path, 1, secret=SECRET, options=replace(QUICK, max_dict_bytes=10_000), timeout=60) as (node,):
+        token = node.create_token("web", write=PLAIN)
+        with ReplicatedDict.connect(node.status().address, token=token, copy=False, timeout=60) as d:
+            cache = django_cache(d)
+            dict_key = cache.make_and_validate_key(key)
+            node.set(dict_key, {"user": "ann"}, ttl=600)
+            fill_up(node)
+            cache.delete_many([key])
+        assert dict_key not in node and len(node.sub(PLAIN)) == 1
 
 
 def test_a_logout_deletes_a_session_that_is_smaller_than_its_tombstone(small):
